@@ -5,6 +5,6 @@ if __name__ == "backends":
         "import dectool.backends, not backends: otherwise every class is defined twice"
     )
 
-from dectool.backends._table import names, register, unregister
+from dectool.backends._registry import names, register, unregister
 
 __all__ = ["names", "register", "unregister"]

@@ -23,7 +23,7 @@ import torch
 import dectool
 from benchmarks._table import Row, compare, installed, main
 from dectool import compression, topology
-from dectool.backends.devices import _choice, _visibility
+from dectool.backends.devices import _selection, _visibility
 from dectool.cli._gpu_check import CHECKS
 from dectool.cli._gpu_worker import run_check
 
@@ -134,7 +134,9 @@ def measure(only_kernels: bool, tell: Callable[[str], None]) -> tuple[list[Row],
             env={"CUDA_VISIBLE_DEVICES": (_visibility.visible(os.environ) or ["0"])[0]},
         ).values[0]
     versions = ", ".join(f"{m.__name__} {m.__version__}" for m in (dectool, torch, cupy, mpi4py))
-    machine = f"{_choice.own_device().identity()}; {versions}, Python {platform.python_version()}"
+    machine = (
+        f"{_selection.own_device().identity()}; {versions}, Python {platform.python_version()}"
+    )
     if only_kernels:
         return rows, [machine]
     tell("solve")

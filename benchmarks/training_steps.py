@@ -24,7 +24,7 @@ from scipy.optimize import minimize_scalar
 import dectool
 from dectool import optim, sim
 from dectool.cli._specs import parse_gpu, parse_network
-from dectool.planning import Plan, _ranges
+from dectool.planning import Plan, _uncertainty
 from dectool.planning._sharding import Collectives
 from dectool.planning._step import time_steps
 from dectool.sim.gpu._presets import SHAPES
@@ -192,7 +192,7 @@ def judge_times(cases: Sequence[Case]) -> None:
             if all(a.row[key] == b.row[key] for key in ("gpu", "precision", "kernels")):
                 carried.append(float(b.row["step_s"]) / b.time(shapes, slowdown))
                 is_same_model = a.row["model"] == b.row["model"]
-                errors = _ranges.CARRIED if is_same_model else _ranges.OTHER_MODEL
+                errors = _uncertainty.CARRIED if is_same_model else _uncertainty.OTHER_MODEL
                 pairs_inside += errors.low <= carried[-1] <= errors.high
     summarize("all, each source left out", held_out)
     summarize("with one measured step (pairs)", carried)

@@ -16,8 +16,8 @@ import numpy as np
 
 from dectool._io._archive import read_archive, write_archive
 from dectool._io._atomic import sync_directory
+from dectool._io._checkpoint_parts import name_folder
 from dectool._io._json import from_json, to_json
-from dectool._io._parts import name_folder
 from dectool._io._paths import expand_home
 from dectool.errors import ArgumentTypeError, DataError
 from dectool.fault_report import FaultReport

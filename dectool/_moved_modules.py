@@ -9,7 +9,7 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import final
 
-# An earlier package, and the current one of those of its modules that are not listed below.
+# An earlier package, and the later one of those of its modules that are not listed below.
 _PACKAGES = {
     "dectool._experiments": "dectool._frontend",
     "dectool._experiments.solving": "dectool._solve",
@@ -19,11 +19,12 @@ _PACKAGES = {
     "dectool._experiments.solving.records": "dectool._solve.records",
     "dectool._experiments.studies": "dectool._studies",
     "dectool._experiments.training": "dectool._training_studies",
+    "dectool._training_studies": "dectool._training.studies",
     "dectool.kernels": "dectool._kernels",
     "dectool.tables": "dectool._tables",
 }
 
-# The earlier package, the current one, and the modules.
+# The earlier package, the later one, and the modules.
 _MOVES = (
     ("_experiments", "_studies", "_study"),
     (
@@ -77,9 +78,67 @@ _MOVES = (
     ("planning.calibration", "_frontend", "_calibrate"),
 )
 
-CURRENT_PATHS = {
-    f"dectool.{earlier}.{module}": f"dectool.{current}.{module}"
-    for earlier, current, modules in _MOVES
+# The modules that version 0.13 has renamed, as far as stored objects or the moves above name them.
+_RENAMED = {
+    "_io._source": "_io._input_files",
+    "_kernels._room": "_kernels._buffer_pool",
+    "_runtime._named": "_runtime._file_objects",
+    "_studies._claims": "_studies._run_locks",
+    "_studies._families": "_studies._retimed_runs",
+    "_studies._in_job": "_studies._launcher_tasks",
+    "_studies._review": "_studies._advice",
+    "_tables._shape": "_tables._dialect",
+    "_training.studies._function": "_training.studies._training_function",
+    "_training.studies._training": "_training.studies._study",
+    "_user_code._uses": "_user_code._unread_variables",
+    "_user_code.hashing._pieces": "_user_code.hashing._chunked_array",
+    "_utils._process_seeds": "_seeds._process_seeds",
+    "_utils._seed_use": "_seeds._seed_use",
+    "_utils._work": "_gpu_work",
+    "_vectorizer._blocks": "_vectorizer._row_columns",
+    "_vectorizer._held": "_vectorizer._captured_constants",
+    "_vectorizer._swept": "_vectorizer._variants",
+    "compression._draw": "compression._random_source",
+    "integrations.script.clock._flow": "integrations.script.clock._printed_values",
+    "integrations.script.study._facts": "integrations.script.study._observations",
+    "integrations.script.study._pairs": "integrations.script.study._output_parser",
+    "optim._checkpoint._of_run": "optim._checkpoint._elastic_run",
+    "optim._checkpoint._together": "optim._checkpoint._collectives",
+    "optim._engine._loads": "optim._engine._weight_loads",
+    "optim._pipeline._adoption": "optim._pipeline._mean_memory",
+    "optim._recovery._founding": "optim._recovery._newest_state",
+    "planning._held": "planning._strategy_memory",
+    "planning._mirror": "planning._symmetry",
+    "planning._ranges": "planning._uncertainty",
+    "plotting._key": "plotting._legends",
+    "plotting._looks": "plotting._line_styles",
+    "problems._calling": "problems._calling_conventions",
+    "problems.objectives._absent": "problems.objectives._no_problem",
+    "problems.objectives._among": "problems.objectives._rank_subset",
+    "problems.torch._copies": "problems.torch._model_copies",
+    "problems.torch._loop": "problems.torch._collated_samples",
+    "problems.torch._pairs": "problems.torch._tensor_pairs",
+    "problems.torch.rounds._judged": "problems.torch.rounds._evaluated_model",
+    "sim.fabric._meetings": "sim.fabric._collective_calls",
+    "sim.faults._account": "sim.faults._counters",
+    "sim.faults._mortal": "sim.faults._crashes",
+    "theory._coin": "theory._shared_coin",
+    "theory._facts": "theory._constants",
+    "theory._probe": "theory._affine_map",
+    "theory._rest": "theory._equilibrium",
+    "theory._split": "theory._diagonal_blocks",
+    "theory._trial": "theory._trial_run",
+    "theory._windows": "theory._window_checks",
+    "theory.proofs._drafts": "theory.proofs._theorem_drafts",
+    "theory.proofs._limit": "theory.proofs._conserved_quantities",
+    "theory.proofs._weights": "theory.proofs._push_sum",
+    "topology.io._listed": "topology.io._edge_list",
+    "topology.spectra._certainty": "topology.spectra._rounding_error",
+}
+
+MOVED_PATHS = {
+    f"dectool.{earlier}.{module}": f"dectool.{later}.{module}"
+    for earlier, later, modules in _MOVES
     for module in modules.split()
 } | {
     "dectool.cluster": "dectool._runtime._cluster",
@@ -87,14 +146,18 @@ CURRENT_PATHS = {
     "dectool.compression._compose": "dectool.compression._sparsifier",
     "dectool.compression._payload": "dectool.compression._compressor",
 }
+MOVED_PATHS |= {f"dectool.{earlier}": f"dectool.{later}" for earlier, later in _RENAMED.items()}
 
 
 def find_current_path(earlier: str) -> str | None:
     """Return the path that a module of an earlier release has now, if it has moved."""
     package, _, module = earlier.rpartition(".")
-    if earlier in CURRENT_PATHS or package not in _PACKAGES:
-        return CURRENT_PATHS.get(earlier)
-    return f"{_PACKAGES[package]}.{module}"
+    later = MOVED_PATHS.get(earlier)
+    if later is None and package in _PACKAGES:
+        later = f"{_PACKAGES[package]}.{module}"
+    if later is None:
+        return None
+    return find_current_path(later) or later
 
 
 @final

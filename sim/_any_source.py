@@ -17,7 +17,7 @@ from heapq import heappop, heappush
 from typing import final
 
 from dectool.communicator import Channel
-from dectool.communicator._report import ANY_RANK
+from dectool.communicator._wait_report import ANY_RANK
 from dectool.errors import LivelockError
 from dectool.sim._arrivals import Address, Arrivals
 from dectool.sim._mailbox import MISSING, Mailbox, Receipt

@@ -10,7 +10,7 @@ from heapq import heappop, heappush
 from typing import TYPE_CHECKING, final
 
 from dectool.communicator import Channel
-from dectool.communicator._report import ANY_RANK, is_point_to_point
+from dectool.communicator._wait_report import ANY_RANK, is_point_to_point
 
 if TYPE_CHECKING:
     from dectool.sim._mailbox import Key

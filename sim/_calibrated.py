@@ -16,7 +16,7 @@ from dectool._kernels._casts import is_half
 from dectool.communicator import ByMessages, Channel, Clock, Pending
 from dectool.communicator.arrays._packing import Buffer, Layout, Phantom, own
 from dectool.communicator.operations import _collectives, _rounds
-from dectool.sim.fabric._meetings import CollectiveCall
+from dectool.sim.fabric._collective_calls import CollectiveCall
 
 
 def narrow_bytes(buffers: Sequence[Buffer], layout: Layout) -> int:

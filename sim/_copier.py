@@ -14,7 +14,7 @@ from dectool.errors import ArgumentTypeError
 from dectool.sim._containers import MUTABLE, LazyCopy, is_container, rebuild
 from dectool.sim._global_rng import PYTHON
 from dectool.sim._logs import Collected, Original
-from dectool.sim._search import GENERATORS, MISSING, RankVariable, Search, is_model, read_content
+from dectool.sim._reachable import GENERATORS, MISSING, RankVariable, Search, is_model, read_content
 from dectool.sim._shared_data import SharedData, is_data
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from dectool._utils._types import Array
-from dectool.sim._mapping import map_privately, open_memory_file
+from dectool.sim._memory_files import map_privately, open_memory_file
 
 _MOST = 30_000
 """Maximum number of live mappings; Linux allows 65,530 per process, shared with other code."""

@@ -8,8 +8,8 @@ from types import FrameType
 from typing import NamedTuple
 
 from dectool.communicator import Channel, describe_channel, source_line
-from dectool.communicator._report import ANY_RANK, describe_wait_for_any, is_point_to_point
 from dectool.communicator._step_counts import count_steps, explain_deadlock
+from dectool.communicator._wait_report import ANY_RANK, describe_wait_for_any, is_point_to_point
 from dectool.sim._mailbox import MISSING, Key
 from dectool.sim._task import Task
 

@@ -81,7 +81,7 @@ def _reduce(rounds: Rounds, rows: Any, cuts: Any, op: str | None, dtype: str) ->
 
 def _sum_on_device(rounds: Rounds, rows: OnDevice, cuts: Any) -> OnDevice:
     """Do :func:`_reduce` for a sum on a GPU, with a few launches per round for all ranks."""
-    from dectool._device_arrays._mirrors import copy_to_device  # it imports PyTorch
+    from dectool._device_arrays._host_views import copy_to_device  # it imports PyTorch
 
     def upload(index: Any) -> Any:
         return copy_to_device(np.asarray(index, np.int64), rows.flat.device)

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, NoReturn, cast, final
 
 from dectool.communicator import Channel, Message, Pending
 from dectool.communicator.arrays._packing import Buffer, Layout, row_bytes, segment
-from dectool.communicator.operations._full_size import Collective, FullSize
 from dectool.communicator.operations._rounds import Round, Rounds
+from dectool.communicator.operations._scaled_network import Collective, FullSize
 from dectool.sim._calibrated import Calibrated, CollectiveClock, narrow_bytes
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from dectool._utils._optional import is_tensor
-from dectool._utils._overlaps import Block, View, is_strided
+from dectool._utils._overlaps import MemoryRange, View, is_strided
 from dectool.sim._copy_on_write import Pages
 
 _LARGE = 1 << 14
@@ -51,7 +51,7 @@ class SharedData:
     """
 
     def __init__(
-        self, values: Iterable[Any], overlaps: Mapping[int, tuple[Block, View]], ranks: int
+        self, values: Iterable[Any], overlaps: Mapping[int, tuple[MemoryRange, View]], ranks: int
     ) -> None:
         self._overlaps = overlaps
         # By the id of a value, the key of its contents, which the views of one storage share.
@@ -90,7 +90,9 @@ class SharedData:
         block, view = self._overlaps[id(value)]
         if block not in memo:
             is_mapped = block in self._pages
-            memo[block] = Block(self._pages.copy(block, rank) if is_mapped else block.memory.copy())
+            memo[block] = MemoryRange(
+                self._pages.copy(block, rank) if is_mapped else block.memory.copy()
+            )
         if view.kind is np.ndarray:
             return view.create_in(memo[block], {})
         tensor = view.create_in(memo[block], copy.deepcopy(vars(value), memo))

@@ -17,7 +17,7 @@ from typing import Any
 
 from dectool._utils._patches import CHILD_PICKLER
 from dectool._utils._unpickling import create_unpickler
-from dectool.backends._jobs._pack import dump_with_names, load_with_names, pickler_class
+from dectool.backends._jobs._pickling import dump_with_names, load_with_names, pickler_class
 
 
 def _is_missing_in_child(value: Any) -> bool:

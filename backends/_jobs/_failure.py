@@ -15,9 +15,9 @@ from typing import Any, NamedTuple
 from dectool._display._tracebacks import SourceLine, lines_of, mark
 from dectool._utils._text import listing
 from dectool._utils._unpickling import unpickle, unpickle_result
-from dectool.backends._jobs._endings import PeerFailed, StalledError
-from dectool.backends._jobs._pack import dumps
-from dectool.backends._jobs._report import PACKAGE_DIR, deadlock
+from dectool.backends._jobs._deadlock_report import PACKAGE_DIR, deadlock
+from dectool.backends._jobs._exit_states import PeerFailed, StalledError
+from dectool.backends._jobs._pickling import dumps
 from dectool.communicator import left_by_exit
 from dectool.errors import BackendError, DeadlockError
 

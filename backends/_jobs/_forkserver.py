@@ -37,7 +37,7 @@ from dectool._utils._processes import (
     start_method,
 )
 from dectool._utils._unpickling import unpickle
-from dectool.backends._jobs._template import fork_from_template
+from dectool.backends._jobs._process_template import fork_from_template
 from dectool.backends.devices._visibility import has_device
 from dectool.communicator._stop import WARNINGS
 

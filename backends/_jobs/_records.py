@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, NamedTuple, Protocol
 
-from dectool.backends._jobs._report import Awaited, waiting
+from dectool.backends._jobs._deadlock_report import Awaited, waiting
 from dectool.communicator import Clock, Observation, Settings
 
 _OVERSLEEP = 1e-4

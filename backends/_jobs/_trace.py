@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from time import perf_counter
 from typing import TYPE_CHECKING, Any, final
 
-from dectool.backends._jobs._report import Awaited
+from dectool.backends._jobs._deadlock_report import Awaited
 from dectool.communicator import Channel
-from dectool.communicator._report import ANY_RANK
+from dectool.communicator._wait_report import ANY_RANK
 
 if TYPE_CHECKING:
     from dectool.sim.trace import Trace

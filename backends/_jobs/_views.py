@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from dectool._utils._overlaps import Block, View, find_overlaps, is_strided
+from dectool._utils._overlaps import MemoryRange, View, find_overlaps, is_strided
 
 
 def keep_views(base: Any) -> Any:
@@ -19,7 +19,7 @@ def keep_views(base: Any) -> Any:
 
         _is_scanning = False
         _found: list[Any]
-        _overlaps: dict[int, tuple[Block, View]] | None
+        _overlaps: dict[int, tuple[MemoryRange, View]] | None
 
         def dump(self, value: Any) -> None:
             self._root = value

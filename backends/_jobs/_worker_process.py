@@ -22,7 +22,7 @@ from dectool._utils._processes import exit_like_an_interpreter
 from dectool._utils._system import adopt_connection
 from dectool._utils._unpickling import unpickle
 from dectool._utils._warnings import Advice, adviser
-from dectool.backends._jobs._pack import unpack_code
+from dectool.backends._jobs._pickling import unpack_code
 from dectool.backends._jobs._worker_messages import Job, Part, _JobResult, _Submission
 from dectool.errors import AdviceWarning, BackendError
 

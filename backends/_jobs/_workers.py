@@ -26,10 +26,10 @@ from dectool._utils._memory import available_bytes
 from dectool._utils._system import IS_WINDOWS, MOST_CONNECTIONS
 from dectool._utils._types import T
 from dectool._utils._warnings import advise
-from dectool.backends._jobs._changes import Imports
+from dectool.backends._jobs._changed_variables import Imports
 from dectool.backends._jobs._forkserver import ForkServer, Preload
 from dectool.backends._jobs._output import forward_output
-from dectool.backends._jobs._pack import pack_code
+from dectool.backends._jobs._pickling import pack_code
 from dectool.backends._jobs._worker_handles import _ForkedWorker, _SpawnedWorker, _WorkerHandle
 from dectool.backends._jobs._worker_messages import Job, Part, _JobResult
 from dectool.communicator._supervision import RunStoppedError, Supervisor

@@ -8,7 +8,7 @@ from typing import Any, TypeGuard
 
 import numpy as np
 
-from dectool._kernels._room import empty_message
+from dectool._kernels._buffer_pool import empty_message
 from dectool.backends.bulk._collective import StreamedCollective
 from dectool.backends.bulk._sending import Transfer
 from dectool.backends.bulk._streams import SMALLEST, BorrowedMessage

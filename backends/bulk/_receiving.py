@@ -16,7 +16,7 @@ from typing import Protocol, final
 
 import numpy as np
 
-from dectool._kernels._room import empty_message
+from dectool._kernels._buffer_pool import empty_message
 from dectool._utils._types import Bytes
 from dectool.backends.bulk._connection import Connection
 from dectool.backends.bulk._frames import (

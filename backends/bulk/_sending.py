@@ -22,7 +22,7 @@ from typing import final
 
 import numpy as np
 
-from dectool._kernels._room import clear_message_cache, empty_message
+from dectool._kernels._buffer_pool import clear_message_cache, empty_message
 from dectool.backends.bulk._connection import Address, Connection, dial, inherited
 from dectool.backends.bulk._frames import COUNT, FRAME, HEADER, FrameHeader, count_frames
 from dectool.backends.bulk._listener import Listener, start_thread

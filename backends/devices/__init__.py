@@ -1,14 +1,14 @@
 """GPU support: a thin device abstraction, and the transports built on it.
 
 Start with `_device.py` (interface), `_streams.py` (ordering) and `_links.py` (transports).
-`_visibility.py` lists the GPUs of a process, and `_choice.py` selects its device.
+`_visibility.py` lists the GPUs of a process, and `_selection.py` selects its device.
 
 GPU arrays stay on the device, as buffers that are sliced, copied and summed like host buffers
 (`communicator/arrays/_devices.py`). Only the exchange of messages and NCCL's own collectives differ
-(`backends/mpi/operations/_on_devices.py`). NCCL hangs on a mismatch, so `_ledger.py` checks that
-ranks agree on each transfer, and `_watchdog.py` that it ends. All this code uses the interface in
-`_device.py`, which is implemented on CuPy, on PyTorch and by a mock. A *branch* is work on a side
-stream, with the memory that it keeps alive.
+(`backends/mpi/operations/_on_devices.py`). NCCL hangs on a mismatch, so `_transfer_checks.py`
+checks that ranks agree on each transfer, and `_watchdog.py` that it ends. All this code uses the
+interface in `_device.py`, which is implemented on CuPy, on PyTorch and by a mock. A *branch* is
+work on a side stream, with the memory that it keeps alive.
 
 A compressed mean is planned once for each shape, for the communicator and the DDP hook
 (`_mean_plan.py`). On "stacked", one batch of kernels compresses all rows (`_row_codec.py`).

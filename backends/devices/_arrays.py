@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, final
 
 import numpy as np
 
+from dectool._kernels._buffer_pool import empty_message
 from dectool._kernels._casts import is_half
-from dectool._kernels._room import empty_message
 from dectool._utils._types import Array
 from dectool.backends.devices._device import (
     MOST_TERMS,

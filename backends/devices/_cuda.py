@@ -31,7 +31,7 @@ from dectool.communicator.arrays._layout import itemsize
 from dectool.errors import ArgumentError, BackendError
 
 if TYPE_CHECKING:
-    from dectool.backends.devices._module import KernelModule
+    from dectool.backends.devices._kernel_module import KernelModule
     from dectool.compression import Compressor
 
 # Values of cudaError_t.
@@ -130,7 +130,9 @@ class CudaDevice(Device):
     @cached_property
     def _module(self) -> KernelModule | None:
         """The compiled kernels; ``None`` if NVRTC fails, and PyTorch's operators can stand in."""
-        from dectool.backends.devices._module import load_module  # lazy: imports the compressors
+        from dectool.backends.devices._kernel_module import (
+            load_module,  # lazy: imports the compressors
+        )
 
         cuda = self._cupy.cuda
         try:

@@ -15,7 +15,7 @@ from dectool.backends.devices._device import (
     DeviceInfo,
     Ranks,
 )
-from dectool.backends.devices._saves import guard_torch_save
+from dectool.backends.devices._save_guard import guard_torch_save
 from dectool.backends.devices._session import Session
 from dectool.backends.devices._streams import Branch
 from dectool.communicator.arrays._devices import OnDevice

@@ -8,7 +8,7 @@ from typing import Any, final
 
 import numpy as np
 
-from dectool.backends.devices import _twins
+from dectool.backends.devices import _reference_kernels
 from dectool.backends.devices._device import (
     Decode,
     Encode,
@@ -72,7 +72,9 @@ class RowCodec:
     def _launch(self, sequence: KernelSequence, operands: list[Any], device: Any) -> None:
         gpu = self._gpu
         if not gpu.owns(operands[0]):  # a mock, whose arrays are CPU tensors
-            _twins.run(sequence, *(x.numpy().reshape(-1).view(np.uint8) for x in operands))
+            _reference_kernels.run(
+                sequence, *(x.numpy().reshape(-1).view(np.uint8) for x in operands)
+            )
             return
         table = device.cached(
             sequence, "table", lambda: device.upload(pack_sequence(sequence).table)

@@ -6,10 +6,10 @@ import math
 from typing import TYPE_CHECKING, Any, final
 
 from dectool.backends.devices._arrays import Arrays
-from dectool.backends.devices._choice import is_set, transport
 from dectool.backends.devices._device import Device
 from dectool.backends.devices._ipc import IpcMemory
 from dectool.backends.devices._nccl_settings import orders_launches
+from dectool.backends.devices._selection import is_set, transport
 from dectool.backends.devices._watchdog import Watchdog
 
 if TYPE_CHECKING:

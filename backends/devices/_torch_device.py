@@ -37,7 +37,7 @@ from dectool.communicator.arrays._layout import itemsize
 from dectool.errors import ArgumentError, BackendError
 
 if TYPE_CHECKING:
-    from dectool.backends.devices._module import KernelModule
+    from dectool.backends.devices._kernel_module import KernelModule
     from dectool.compression import Compressor
 
 
@@ -214,7 +214,9 @@ class TorchGpu(TorchDevice):
     @cached_property
     def _module(self) -> KernelModule | None:
         """The compiled kernels; ``None`` where PyTorch's operators must stand in, as on ROCm."""
-        from dectool.backends.devices._module import load_module  # lazy: imports the compressors
+        from dectool.backends.devices._kernel_module import (
+            load_module,  # lazy: imports the compressors
+        )
 
         if not (cuda := self.torch.version.cuda):
             return None

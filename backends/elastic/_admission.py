@@ -24,7 +24,7 @@ from dectool.backends.elastic import _wire
 from dectool.backends.elastic._events import logger
 from dectool.backends.elastic._mailbox import WorkerMailbox
 from dectool.backends.elastic._peers import EncodedTicket, JoinRequest, Peer, WorkerPhase
-from dectool.backends.elastic._transfer import StateAssembler, send_pieces
+from dectool.backends.elastic._state_transfer import StateAssembler, send_pieces
 from dectool.communicator import Message
 from dectool.communicator.operations import Missing
 from dectool.communicator.operations._membership import STEP, Ticket, first_number

@@ -23,9 +23,9 @@ from typing import Literal, NamedTuple, NoReturn, final
 from dectool._utils._processes import finalize_process
 from dectool._utils._unpickling import unpickle
 from dectool.backends._jobs._failure import Failure, failure_of
-from dectool.backends._jobs._pack import dumps, pack_value, unpack_job
+from dectool.backends._jobs._pickling import dumps, pack_value, unpack_job
 from dectool.backends._jobs._trace import TraceRecorder
-from dectool.backends.devices._choice import assign_gpu
+from dectool.backends.devices._selection import assign_gpu
 from dectool.backends.devices._visibility import has_device
 from dectool.backends.elastic._departure import SignalLog
 from dectool.backends.elastic._errors import RunFinishedError

@@ -23,10 +23,10 @@ from typing import NoReturn, final
 
 from dectool.backends.elastic._broken_links import BrokenLinks
 from dectool.backends.elastic._events import LogEntry
+from dectool.backends.elastic._liveness import RollCall
 from dectool.backends.elastic._mailbox import WorkerMailbox
 from dectool.backends.elastic._peers import PENDING, Peer, WorkerReceipt
 from dectool.backends.elastic._rendezvous import read_ending, report_unreachable, write_ending
-from dectool.backends.elastic._roll_call import RollCall
 from dectool.backends.elastic._store import Keys, StoreUnreachableError
 from dectool.communicator.operations import Missing
 from dectool.communicator.operations._membership import Lives, MembershipError

@@ -25,10 +25,10 @@ from typing import final
 from dectool._io._lookup import UnreadableError
 from dectool._io._run_directory import UNSAVED
 from dectool._utils._unpickling import unpickle_result
-from dectool.backends._jobs._endings import GRACE
+from dectool.backends._jobs._exit_states import GRACE
 from dectool.backends._jobs._failure import Failure, error_of
 from dectool.backends._jobs._forkserver import ForkServer, preload_libraries
-from dectool.backends._jobs._pack import unpack_values
+from dectool.backends._jobs._pickling import unpack_values
 from dectool.backends._jobs._records import StepRecord, observation
 from dectool.backends._jobs._trace import TraceRecorder, merged_trace
 from dectool.backends.elastic._child import (

@@ -18,16 +18,16 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Unpack
 
-from dectool.backends._jobs._endings import GRACE
-from dectool.backends._jobs._report import deadlock, waiting
+from dectool.backends._jobs._deadlock_report import deadlock, waiting
+from dectool.backends._jobs._exit_states import GRACE
 from dectool.backends._jobs._trace import TraceRecorder
 from dectool.backends.bulk._sending import OutgoingTransfer
 from dectool.backends.elastic import _wire
-from dectool.backends.elastic._conversation import Conversation
 from dectool.backends.elastic._events import logger
 from dectool.backends.elastic._links import LinkState, PeerAddress, Sockets
 from dectool.backends.elastic._options import ElasticOptions
 from dectool.backends.elastic._peers import Peer, Status, WorkerReceipt
+from dectool.backends.elastic._protocol import Conversation
 from dectool.backends.elastic._stalls import StallWatch
 from dectool.communicator import Channel, Message, Settings, _ambient, _stop
 from dectool.communicator._step_counts import count_steps, explain_deadlock

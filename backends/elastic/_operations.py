@@ -16,9 +16,9 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, ClassVar, NoReturn, Self, cast, final
 
 from dectool._utils._scopes import set_attribute
-from dectool.backends._jobs._probe import is_programs_thread
+from dectool.backends._jobs._deadlock_probe import is_programs_thread
+from dectool.backends._jobs._deadlock_report import deadlock
 from dectool.backends._jobs._records import Alarm, WallClock
-from dectool.backends._jobs._report import deadlock
 from dectool.backends.bulk._operations import StreamingOperations
 from dectool.backends.bulk._receiving import IncomingTransfer
 from dectool.backends.bulk._sending import Transfer
@@ -41,7 +41,7 @@ from dectool.communicator.operations._membership import (
     Ticket,
     first_number,
 )
-from dectool.communicator.operations._site import Training
+from dectool.communicator.operations._restart_interface import Training
 from dectool.communicator.operations._survivors import Fallible, Survivors
 from dectool.communicator.windows._cells import Opening, Store
 from dectool.errors import DeadlockError

@@ -26,7 +26,7 @@ from dectool.backends._interfaces import (
     resolve_address,
     resolve_interface,
 )
-from dectool.communicator.operations._site import CheckpointOptions
+from dectool.communicator.operations._restart_interface import CheckpointOptions
 from dectool.errors import ArgumentError
 
 TOKEN = "DECTOOL_TOKEN"

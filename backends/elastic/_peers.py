@@ -15,8 +15,8 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypedDict, final
 
 from dectool.backends.elastic import _wire
-from dectool.backends.elastic._conversation import Conversation
 from dectool.backends.elastic._links import PeerAddress
+from dectool.backends.elastic._protocol import Conversation
 from dectool.communicator import Channel, Message, Pending
 from dectool.communicator.operations._membership import Numbered, Reliable, Ticket
 

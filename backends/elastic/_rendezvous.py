@@ -30,9 +30,9 @@ from dectool._utils._text import listing
 from dectool.backends.elastic._errors import RunFinishedError, TransientError
 from dectool.backends.elastic._events import LogEntry, logger
 from dectool.backends.elastic._links import LinkState, PeerAddress, probe
+from dectool.backends.elastic._liveness import RollCall
 from dectool.backends.elastic._mailbox import WorkerMailbox
 from dectool.backends.elastic._peers import Peer
-from dectool.backends.elastic._roll_call import RollCall
 from dectool.backends.elastic._store import RUN, Keys
 from dectool.backends.elastic._wire import PROTOCOL
 from dectool.communicator import Settings

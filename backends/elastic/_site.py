@@ -15,10 +15,10 @@ from typing import Any
 
 from dectool._io._run_directory import RunDirectory
 from dectool._utils._processes import ONE_THREAD
-from dectool.backends._jobs._endings import GRACE
+from dectool.backends._jobs._exit_states import GRACE
 from dectool.backends._jobs._forkserver import ForkServer, preload_libraries
 from dectool.backends._jobs._output import forward_output
-from dectool.backends._jobs._pack import dumps, pack_job
+from dectool.backends._jobs._pickling import dumps, pack_job
 from dectool.backends._jobs._workers import WorkerPool
 from dectool.backends.elastic._checkpoint_site import find_run_directory
 from dectool.backends.elastic._child import Assignment

@@ -1,4 +1,4 @@
-"""When a worker is idle, for the proof of a deadlock (`backends/_jobs/_probe.py`).
+"""When a worker is idle, for the proof of a deadlock (`backends/_jobs/_deadlock_probe.py`).
 
 Invariant: no worker is idle while a peer is silent or catches up, since a timeout or a rejoin could
 then end its wait. All methods are called with the lock of the mesh.
@@ -10,14 +10,14 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, final
 
-from dectool.backends._jobs._probe import (
+from dectool.backends._jobs._deadlock_probe import (
     PATIENCE,
     DeadlockProbe,
     IdleState,
     Note,
     is_programs_thread,
 )
-from dectool.backends._jobs._report import deadlock, waiting
+from dectool.backends._jobs._deadlock_report import deadlock, waiting
 from dectool.backends.elastic._peers import Peer, WorkerPhase, WorkerReceipt
 from dectool.communicator._step_counts import count_steps
 from dectool.errors import DeadlockError

@@ -21,8 +21,8 @@ from typing import Any, Protocol, final
 
 from dectool._utils._optional import require
 from dectool.backends._interfaces import EVERY_INTERFACE, resolve_interface
-from dectool.backends._jobs._meeting import meet_workers
 from dectool.backends._jobs._tcp_store import reach_locally, serve_tcp_store
+from dectool.backends._jobs._torchrun_attempt import meet_workers
 from dectool.backends.elastic._errors import TransientError
 from dectool.backends.elastic._etcd import (
     Etcd,

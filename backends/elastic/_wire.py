@@ -23,7 +23,7 @@ from numpy.typing import NDArray
 
 from dectool._io._containers import find_named_tuple
 from dectool._io._json import from_json, to_json
-from dectool._kernels._room import empty_message
+from dectool._kernels._buffer_pool import empty_message
 from dectool.backends.bulk._streams import Description, TransferManifest
 from dectool.communicator import Channel, Message
 from dectool.communicator.arrays._arrays import Buffer, Leaf, Phantom

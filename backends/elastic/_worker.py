@@ -14,7 +14,7 @@ from typing import NoReturn, final
 
 from dectool._user_code._run_inputs import RunInputs
 from dectool.backends._jobs._trace import TraceRecorder
-from dectool.backends.devices._choice import own_device
+from dectool.backends.devices._selection import own_device
 from dectool.backends.devices._session import Session
 from dectool.backends.devices._visibility import has_device
 from dectool.backends.elastic import _rendezvous
@@ -27,8 +27,6 @@ from dectool.backends.elastic._failures import Arbiter
 from dectool.backends.elastic._link_services import offer_link_services
 from dectool.backends.elastic._links import Sockets
 from dectool.backends.elastic._mailbox import WorkerMailbox
-from dectool.backends.elastic._meter import RateMeter
-from dectool.backends.elastic._notes import Notes, VersionedStore
 from dectool.backends.elastic._operations import (
     ElasticClock,
     ElasticOperations,
@@ -36,13 +34,15 @@ from dectool.backends.elastic._operations import (
 )
 from dectool.backends.elastic._options import ElasticOptions, Location, find_own_address
 from dectool.backends.elastic._peers import Peer, WorkerReceipt
+from dectool.backends.elastic._rate_meter import RateMeter
+from dectool.backends.elastic._shared_values import Notes, VersionedStore
 from dectool.backends.elastic._status import serve_status
 from dectool.backends.elastic._store import Keys
 from dectool.backends.elastic._windows import WindowServer
 from dectool.communicator import Communicator, Settings, _ambient, _stop
 from dectool.communicator.arrays._devices import install
 from dectool.communicator.operations import Missing
-from dectool.communicator.operations._site import Training
+from dectool.communicator.operations._restart_interface import Training
 from dectool.errors import DectoolError
 from dectool.topology import Schedule, Topology
 

@@ -9,16 +9,16 @@ only some ranks and steps. They lie below that package because problems and sche
 - ``_ragged``, ``_ragged_rules``: the edge arrays of an irregular graph, as one array with a length
   for each rank.
 - ``_scalars``, ``_scalar_rules``: Python numbers and arrays without axes, as one array.
-- ``_served``: objects whose methods one call serves for all ranks, such as the generators of
-  ``_streams``, which draw in blocks.
-- ``_tables``: containers that take a batched index.
+- ``_rank_objects``: objects whose methods one call serves for all ranks, such as the generators of
+  ``_buffered_generators``, which draw in blocks.
+- ``_lookup_tables``: containers that take a batched index.
 - ``_batchable``: whether these values give a user's code the meaning that it has on one rank.
   ``check_batchable`` finds in the bytecode what they cannot notice, such as ``is`` or a handler of
   a library's error, and declines.
 - ``_pure``: copies of the functions of ``from_functions`` that can get these values.
 - ``_conversions``: replacements for ``float``, ``np.array`` and other functions that an argument
   cannot overload.
-- ``_stops``: ``NotVectorized`` and ``Mismatch``.
+- ``_graph_breaks``: ``NotVectorized`` and ``Mismatch``.
 """
 
 from dectool._batched import _operators  # noqa: F401 (it completes the class Batched)

@@ -17,7 +17,7 @@ from typing import Any
 
 import numpy as np
 
-from dectool._batched._stops import NotVectorized
+from dectool._batched._graph_breaks import NotVectorized
 from dectool._batched._values import Batched, is_singleton
 from dectool._user_code._code import (
     globals_in,

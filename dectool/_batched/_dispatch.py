@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from dectool._batched import _rules as rules
-from dectool._batched._stops import TALLY, note_lookup
+from dectool._batched._graph_breaks import TALLY, note_lookup
 from dectool._batched._values import RANKS, Batched
 
 

@@ -10,6 +10,7 @@ import numpy as np
 from dectool._batched import _ragged_rules as ragged_rules, _rules as rules
 from dectool._batched._device_base import is_device_array
 from dectool._batched._device_rules import Views
+from dectool._batched._graph_breaks import note_lookup
 from dectool._batched._on_device import get_device_rows, join_on_device
 from dectool._batched._scalar_rules import (
     as_array,
@@ -18,7 +19,6 @@ from dectool._batched._scalar_rules import (
     operate_as_python,
 )
 from dectool._batched._scalars import Scalars
-from dectool._batched._stops import note_lookup
 from dectool._batched._values import (
     NUMBERS,
     RANKS,

@@ -11,9 +11,9 @@ import numpy as np
 from dectool._batched import _ragged_rules as ragged_rules, _rules as rules
 from dectool._batched._device_rules import Views
 from dectool._batched._dispatch import apply_rule, is_basic
+from dectool._batched._graph_breaks import TALLY, NotVectorized
 from dectool._batched._on_device import assign_on_device, get_device_rows
 from dectool._batched._scalar_rules import as_array
-from dectool._batched._stops import TALLY, NotVectorized
 from dectool._batched._values import (
     KEEPS_LAYOUT,
     RANKS,

@@ -12,9 +12,9 @@ from typing import Any
 
 import numpy as np
 
+from dectool._batched._graph_breaks import NotVectorized, note_lookup
 from dectool._batched._ragged import Ragged
 from dectool._batched._scalars import Scalars, read_numbers
-from dectool._batched._stops import NotVectorized, note_lookup
 from dectool._batched._values import (
     ARITHMETIC,
     Batched,

@@ -35,7 +35,7 @@ The modules are:
 - ``_device``: uploads, cached data, and the notes of CPU fallbacks, for one rank in one run.
 - ``_array``: the array, which receives NumPy's calls through its dispatch protocols.
 - ``_ufuncs``, ``_functions``, ``_indexing``: the implementations on the device.
-- ``_mirrors``: NumPy views of device memory.
+- ``_host_views``: NumPy views of device memory.
 - ``_errors``: recognizes the errors of CUDA.
 - ``_generator``: ``comm.rng`` for arguments on the device.
 """

@@ -15,7 +15,7 @@ import torch
 from numpy.lib.mixins import NDArrayOperatorsMixin
 
 from dectool._batched._device_base import DeviceArrayBase
-from dectool._device_arrays import _indexing, _mirrors
+from dectool._device_arrays import _host_views, _indexing
 from dectool._device_arrays._dtypes import NUMPY_DTYPES, TORCH_DTYPES
 from dectool._device_arrays._errors import is_cuda_error
 from dectool._device_arrays._functions import FUNCTIONS, UFUNC_METHODS, VIEWS
@@ -98,20 +98,20 @@ class DeviceArray(DeviceArrayBase, NDArrayOperatorsMixin):
 
     def read(self) -> torch.Tensor:
         """Return the values, which the caller must not modify."""
-        _mirrors.update_device(self._tensor)
+        _host_views.update_device(self._tensor)
         return self._tensor.flip(self._flipped) if self._flipped else self._tensor
 
     def write(self, values: torch.Tensor) -> None:
         """Overwrite all values with those of a tensor that does not overlap them."""
-        _mirrors.update_device(self._tensor)
+        _host_views.update_device(self._tensor)
         if self._flipped:
             values = values.expand(self.shape).flip(self._flipped)
         self._tensor.copy_(values)
-        _mirrors.update_host(self._tensor)
+        _host_views.update_host(self._tensor)
 
     def download(self) -> Any:
         """Return the values as a new NumPy array or scalar."""
-        values = _mirrors.copy_to_host(self.read())
+        values = _host_views.copy_to_host(self.read())
         return values[()] if self.is_scalar else values
 
     @property
@@ -127,7 +127,7 @@ class DeviceArray(DeviceArrayBase, NDArrayOperatorsMixin):
     def _view_on_host(self) -> Any:
         if self.is_scalar:
             return self.download()
-        view = _mirrors.view_on_host(self._tensor)
+        view = _host_views.view_on_host(self._tensor)
         return np.flip(view, self._flipped) if self._flipped else view
 
     def _wrap(self, result: Any, *, scalars: bool = True) -> Any:
@@ -178,7 +178,7 @@ class DeviceArray(DeviceArrayBase, NDArrayOperatorsMixin):
                 result = call_ufunc(self.owner, ufunc, args, target)
                 if result is not target:
                     return _store(result, out, named.get("where"))
-                _mirrors.update_host(result)
+                _host_views.update_host(result)
                 return out
         what = ufunc.__name__ if method == "__call__" else f"{ufunc.__name__}.{method}"
         if type(out) is np.ndarray:
@@ -336,7 +336,7 @@ class DeviceArray(DeviceArrayBase, NDArrayOperatorsMixin):
             if not self._flipped:
                 converted = _indexing.convert_index(self.owner, items, self.shape)
                 _indexing.assign_items(self.read(), converted, values)
-                _mirrors.update_host(self._tensor)
+                _host_views.update_host(self._tensor)
                 return
         self.call_on_host("this assignment", operator.setitem, self, index, value)
 

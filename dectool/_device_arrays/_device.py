@@ -16,7 +16,7 @@ import torch
 from dectool._device_arrays._array import DeviceArray
 from dectool._device_arrays._dtypes import PYTHON_NUMBERS, TORCH_DTYPES
 from dectool._device_arrays._generator import DeviceGenerator
-from dectool._device_arrays._mirrors import copy_to_device
+from dectool._device_arrays._host_views import copy_to_device
 from dectool._device_arrays._placement import current_device, map_arrays
 from dectool._utils._types import T
 from dectool._utils._warnings import Advice

@@ -17,7 +17,7 @@ _MOST = 6
 _WIDTH = 200
 _OWN = ("dectool", "simpy", "contextlib")
 """Packages whose functions lie between a run and its program."""
-_RELAY = ("dectool._training.processes._peer", "follow")
+_RELAY = ("dectool._training.processes._remote_calls", "follow")
 """The module and the function that raise the error of a script's process again."""
 _SHELL = ("IPython", "ipykernel")
 LIBRARIES = (

@@ -10,7 +10,7 @@ from dectool._runtime._run import run
 from dectool.errors import ArgumentError, ArgumentTypeError
 
 if TYPE_CHECKING:
-    from dectool._io._source import FilePath
+    from dectool._io._input_files import FilePath
     from dectool.sim import Fabric
 
 
@@ -62,7 +62,7 @@ def calibrate(
     from dectool.planning.calibration import _logs
     from dectool.planning.calibration._fit import fit
     from dectool.planning.calibration._measure import check_max_size, measure
-    from dectool.sim import _values as values
+    from dectool.sim import _validation as values
 
     paths: list[Any] = []
     for one in logs:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from dectool._runtime._arguments import checked_model
-from dectool._runtime._named import refuse_namesakes
+from dectool._runtime._file_objects import refuse_namesakes
 from dectool._runtime._nodes import Nodes
 from dectool._runtime._run import run
 from dectool._studies._arguments import (
@@ -27,14 +27,14 @@ from dectool._utils._checks import check_int
 from dectool._utils._optional import require
 from dectool._utils._system import require_posix
 from dectool._utils._text import listing
-from dectool.backends._table import check_system
+from dectool.backends._registry import check_system
 from dectool.comparison import Comparison
 from dectool.comparison.verdict._ranking import check_margin
 from dectool.errors import ArgumentError
 from dectool.problems import Problem
 
 if TYPE_CHECKING:
-    from dectool._training.studies._training import Study
+    from dectool._training.studies._study import Study
 
 _OF_SCRIPTS = ("args", "module", "cuda_is_cpu", "compat", "ranks_per_worker", "worker_topology")
 
@@ -102,9 +102,9 @@ def _study(
 ) -> Study:
     """Return what is to be trained; leave the arguments of ``run`` in ``settings``, with ``n``."""
     from dectool._studies._execution import Execution
-    from dectool._training.studies._function import TrainingFunction
     from dectool._training.studies._strategies import entries
-    from dectool._training.studies._training import Study
+    from dectool._training.studies._study import Study
+    from dectool._training.studies._training_function import TrainingFunction
     from dectool.integrations.script._launch import checked_options, count_ranks
     from dectool.integrations.script.study._length import lengthen
     from dectool.integrations.script.study._metrics import Metrics as Printed
@@ -154,7 +154,7 @@ def _on_device(
     device: str, study: Study, places: dict[str, dict[str, Any]], settings: dict[str, Any]
 ) -> tuple[Study, dict[str, dict[str, Any]]]:
     """Return the study of a script on a device, and its places with a GPU's default clock."""
-    from dectool.integrations.script._card import select_device
+    from dectool.integrations.script._real_gpu import select_device
 
     runner: Any = study.trainer
     options = runner.options
@@ -205,9 +205,9 @@ def _train(
 ) -> Comparison:
     """Train in all places, and note what their times rest on."""
     from dectool._training.studies._assumptions import list_assumptions, list_premises
-    from dectool._training.studies._function import TrainingFunction
-    from dectool._training.studies._training import RunEnvironment
-    from dectool.backends._table import backend_of
+    from dectool._training.studies._study import RunEnvironment
+    from dectool._training.studies._training_function import TrainingFunction
+    from dectool.backends._registry import backend_of
 
     backend, target = backend_of(settings["backend"]).name, judging["target"]
     check_system(backend)
@@ -238,9 +238,9 @@ def _train(
             is_flat = max(model.node_sizes or [1]) == 1
             links[names[1]] = [settings["n"], model.message_cost(1, settings["n"])[1], is_flat]
         if as_model is not None:
-            from dectool.planning import _training
+            from dectool.planning import _proxy_training
 
-            place, note = _training.as_model(as_model, batch, recipe, place, study)
+            place, note = _proxy_training.as_model(as_model, batch, recipe, place, study)
             notes.append(note)
         found.append(place)
         notes += list_assumptions(

@@ -5,6 +5,7 @@ compression kernels (``compression.h``) compile for CUDA from the same source. T
 nothing else of dectool.
 """
 
+from dectool._kernels._buffer_pool import empty, empty_like
 from dectool._kernels._casts import (
     bfloat16_to_float32,
     float16_to_float32,
@@ -12,11 +13,6 @@ from dectool._kernels._casts import (
     float32_to_float16,
 )
 from dectool._kernels._extension import threads
-from dectool._kernels._largest import at_least, largest_places, magnitudes
-from dectool._kernels._levels import (
-    dequantize_levels,
-    quantize_levels,
-)
 from dectool._kernels._minmax import (
     minmax8_decode,
     minmax8_encode,
@@ -24,9 +20,13 @@ from dectool._kernels._minmax import (
     minmax8_size,
     minmax8_steps,
 )
-from dectool._kernels._room import empty, empty_like
+from dectool._kernels._stochastic_rounding import (
+    dequantize_levels,
+    quantize_levels,
+)
 from dectool._kernels._sums import pack_signs, row_sums, unpack_signs
 from dectool._kernels._tiles import TILE, tiles
+from dectool._kernels._top_k import at_least, largest_places, magnitudes
 from dectool._kernels._weighted_sum import (
     add_scaled,
     combine,

@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 
 from dectool._kernels import _extension
+from dectool._kernels._buffer_pool import empty
 from dectool._kernels._extension import KINDS, Array, contiguous
-from dectool._kernels._room import empty
 from dectool._kernels._tiles import TILE
 
 

@@ -13,9 +13,9 @@ from typing import Any, NamedTuple, cast
 import numpy as np
 
 from dectool._kernels import _extension
+from dectool._kernels._buffer_pool import empty
 from dectool._kernels._casts import narrow, widen
 from dectool._kernels._extension import KINDS, Array, contiguous, real_kind
-from dectool._kernels._room import empty
 from dectool._kernels._tiles import TILE, tiles
 
 LEVELS = 255

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from dectool._utils._checks import check_int, check_seconds
 from dectool._utils._memory import ALWAYS_FITS, find_node_limit, memory_limit
 from dectool._utils._text import format_size
-from dectool.backends._table import backend_of
+from dectool.backends._registry import backend_of
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.fault_report import FaultReport
 from dectool.topology import Schedule, Topology

@@ -19,7 +19,7 @@ from dectool._utils._optional import require
 from dectool._utils._scopes import set_attribute
 from dectool._utils._system import require_posix
 from dectool.backends._hosts import check_slots, checked_hosts, checked_launcher, slots_of
-from dectool.backends._table import backend_of
+from dectool.backends._registry import backend_of
 from dectool.communicator import Outcome, Settings
 from dectool.errors import ArgumentError, BackendError
 

@@ -18,7 +18,7 @@ from dectool._utils._optional import require
 from dectool._utils._system import count_physical_bytes, require_posix
 from dectool.backends.elastic._options import ElasticOptions, check_port_count, parse_join
 from dectool.communicator import Outcome, Settings
-from dectool.communicator.operations._site import CheckpointOptions
+from dectool.communicator.operations._restart_interface import CheckpointOptions
 from dectool.errors import ArgumentError, ArgumentTypeError
 
 if TYPE_CHECKING:

@@ -23,7 +23,7 @@ from dectool._utils._checks import check_int
 from dectool._utils._optional import require
 from dectool._utils._system import require_posix
 from dectool.communicator import Communicator, Settings, _ambient
-from dectool.communicator.operations._missing import checked_policy
+from dectool.communicator.operations._lost_messages import checked_policy
 from dectool.errors import ArgumentError, ArgumentTypeError, BackendError
 from dectool.topology import Schedule, Topology
 from dectool.topology.io._argument import convert_topology
@@ -101,7 +101,7 @@ def init(
                 _complete_variables(comm)
         comm = _ambient.script.comm
     if comm.backend == "mpi":
-        from dectool.backends.devices._choice import select_gpu
+        from dectool.backends.devices._selection import select_gpu
 
         if _ambient.script is not None:  # a program's process has been given its GPU
             select_gpu(int(os.environ.get("LOCAL_RANK", "0")))
@@ -215,8 +215,8 @@ def _create_settings(seed: int, timeout: float) -> Settings:
 
 def _join_elastic(backend: str | Elastic, settings: Settings) -> Communicator:
     require("zmq", extra="elastic", purpose="backend 'elastic'")
-    from dectool.backends.devices._choice import select_gpu
-    from dectool.backends.elastic._launched import LaunchedWorker
+    from dectool.backends.devices._selection import select_gpu
+    from dectool.backends.elastic._external_launcher import LaunchedWorker
 
     options = (backend if isinstance(backend, Elastic) else Elastic())._options
     options = options._replace(command=describe_process(settings.seed))

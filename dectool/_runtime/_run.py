@@ -22,9 +22,9 @@ from dectool._runtime._pool import STALL_TIMEOUT, TIMEOUT, BaseCluster
 from dectool._utils._checks import check_float, check_int
 from dectool._utils._text import format_size, listing
 from dectool.backends._hosts import Host, check_slots, checked_hosts, checked_launcher, slots_of
-from dectool.backends._table import backend_of
+from dectool.backends._registry import backend_of
 from dectool.communicator import EARLY, Observer, Outcome, Settings, describe_channel
-from dectool.communicator.operations._missing import checked_policy
+from dectool.communicator.operations._lost_messages import checked_policy
 from dectool.errors import ArgumentError, ContractError
 from dectool.fault_report import FaultReport
 from dectool.topology import Schedule, Topology

@@ -19,16 +19,16 @@ from typing import TYPE_CHECKING, Any, final
 import numpy as np
 
 from dectool._runtime._seeded_schedule import _SeededSteps
-from dectool._solve._probes import differ
+from dectool._solve._signatures import differ
 from dectool._solve._variable_keys import (
     EMPTY,
     hash_variables,
     list_edited,
     list_unread,
 )
+from dectool._user_code._file_searches import SEPARATOR
 from dectool._user_code._files import has_changed, is_data_file
-from dectool._user_code._searches import SEPARATOR
-from dectool._user_code._uses import Uses
+from dectool._user_code._unread_variables import Uses
 from dectool._utils._origin import is_builtin
 from dectool.problems import Network, Problem
 

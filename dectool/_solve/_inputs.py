@@ -15,9 +15,9 @@ from typing import Any, final
 
 from dectool._user_code._caches import get_cache_files
 from dectool._user_code._code import list_codes
+from dectool._user_code._file_searches import SEPARATOR
 from dectool._user_code._files import MOST_FILES, ReadFiles, is_data_file
-from dectool._user_code._imported import find_function_inputs
-from dectool._user_code._searches import SEPARATOR
+from dectool._user_code._imported_inputs import find_function_inputs
 from dectool._user_code._walk import find_reachable, list_names
 from dectool.errors import ArgumentError
 from dectool.problems import Network, Problem

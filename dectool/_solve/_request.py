@@ -21,7 +21,7 @@ from dectool._solve._identity import (
 )
 from dectool._solve._inputs import current_sources
 from dectool._solve._options import Options
-from dectool._solve._probes import condense, probe_graphs, probe_order, probe_shards
+from dectool._solve._signatures import condense, probe_graphs, probe_order, probe_shards
 from dectool._solve.arguments._among import (
     check_among,
     check_measured_rank,
@@ -41,7 +41,7 @@ from dectool._solve.arguments._checkpoint import (
 from dectool._solve.arguments._checkpoint_lock import CheckpointLock
 from dectool._solve.arguments._device import check_device
 from dectool._solve.arguments._duration import check_duration, check_pace
-from dectool._solve.arguments._links import check_links, check_same_links
+from dectool._solve.arguments._imperfect import check_links, check_same_links
 from dectool._solve.arguments._no_problem import stand_in
 from dectool._solve.arguments._offload import explain_offload
 from dectool._solve.arguments._optimum import find_optimum
@@ -71,7 +71,7 @@ from dectool.errors import ArgumentError, ArgumentTypeError, UnsupportedOperatio
 from dectool.metrics import _check_metrics, _list_replaced, _select_measured, _takes_state
 from dectool.problems import Network, Problem
 from dectool.problems._samplers import check_sampler
-from dectool.problems.objectives._absent import NoProblem
+from dectool.problems.objectives._no_problem import NoProblem
 from dectool.problems.torch._network import require_network, use_local_models
 from dectool.topology import Schedule, as_schedule, ring
 from dectool.topology._study_seed import get_study_seed, study_seeds
@@ -83,7 +83,7 @@ _CHECKPOINTS = 50
 
 
 @final
-class Request:
+class SolveRequest:
     """A solve whose arguments are valid; the constructor raises for any that is not.
 
     In a job of ``mpiexec``, the constructor is collective.

@@ -11,7 +11,7 @@ import numpy as np
 
 from dectool._solve._identity import DEFINING, METRIC, RECORDS, has_all_keys
 from dectool._solve._inputs import current_sources
-from dectool._solve._probes import REMEDY, Objective
+from dectool._solve._signatures import REMEDY, Objective
 from dectool._solve.arguments._among import create_judge
 from dectool._solve.arguments._checkpoint import (
     _check_path,
@@ -24,10 +24,10 @@ from dectool._utils._warnings import Advice, warn
 from dectool.errors import ArgumentError
 from dectool.history import History
 from dectool.metrics import measure
-from dectool.problems.torch._judging import judged_model
+from dectool.problems.torch._evaluated_state import judged_model
 
 if TYPE_CHECKING:
-    from dectool._solve._request import Request
+    from dectool._solve._request import SolveRequest
 
 _OF_STEPS = (
     "parameters",
@@ -59,7 +59,7 @@ class Resumption:
         expected: An objective that the ranks are to check, since this process cannot.
     """
 
-    def __init__(self, request: Request, history: History, about: Mapping[str, Any]) -> None:
+    def __init__(self, request: SolveRequest, history: History, about: Mapping[str, Any]) -> None:
         self._request = request
         self._is_finished = request.first == request.steps > 0
         before = history.about

@@ -13,10 +13,10 @@ import numpy as np
 from dectool._display._job_log import is_batch_job, log_line
 from dectool._display._live_curve import LiveCurve
 from dectool._display._progress import _in_notebook, bar_status, is_shown
-from dectool._kernels._room import clear_caches
+from dectool._kernels._buffer_pool import clear_caches
 from dectool._runtime._run import start
 from dectool._runtime._seeded_schedule import name_random_schedules
-from dectool._solve._ending import (
+from dectool._solve._finalization import (
     cut_trace,
     explain_resuming,
     name_faults,
@@ -35,7 +35,7 @@ from dectool._solve._inputs import (
     list_probes,
 )
 from dectool._solve._resume import Resumption
-from dectool._solve._streams import SideStreams
+from dectool._solve._rng_positions import SideStreams
 from dectool._solve.arguments._among import create_judge
 from dectool._solve.arguments._checkpoint import (
     _check_path,
@@ -46,14 +46,14 @@ from dectool._solve.arguments._checkpoint import (
 )
 from dectool._solve.arguments._duration import count_period
 from dectool._solve.arguments._faults import check_fault_steps
-from dectool._solve.arguments._losses import find_losses
+from dectool._solve.arguments._message_loss import find_losses
 from dectool._solve.arguments._record_interval import (
     RecordsTooLargeError,
     review_interval,
 )
 from dectool._solve.execution._deferred_interrupt import DeferredInterrupt
 from dectool._solve.execution._execute import execute
-from dectool._solve.execution._kept_state import KeptState
+from dectool._solve.execution._local_state import KeptState
 from dectool._solve.execution._program import Program
 from dectool._solve.records._interrupt import attach_history
 from dectool._solve.records._monitor import Monitor, RecordFeed
@@ -64,7 +64,7 @@ from dectool._user_code._effects import is_stateless, may_draw
 from dectool._utils._origin import get_version
 from dectool._utils._warnings import warn
 from dectool.algorithms import TorchAlgorithm
-from dectool.backends._jobs._report import deadlock
+from dectool.backends._jobs._deadlock_report import deadlock
 from dectool.communicator._supervision import RunStoppedError, cleanup_on_sigterm
 from dectool.errors import ArgumentError, BackendError, DeadlockError, MessageLostError
 from dectool.metrics import _is_of_mean, _list_replaced, _select_measured, _takes_state
@@ -73,8 +73,8 @@ from dectool.problems.torch._network import Network, require_network
 from dectool.topology._study_seed import get_study_seed
 
 if TYPE_CHECKING:
-    from dectool._solve._probes import Objective
-    from dectool._solve._request import Request
+    from dectool._solve._request import SolveRequest
+    from dectool._solve._signatures import Objective
     from dectool.history import History
 
 _OF_BACKENDS = (
@@ -96,7 +96,7 @@ _KEEP_RECORDS = (
 class PreparedSolve:
     """A solve that is ready to start; in a job of ``mpiexec``, the constructor is collective."""
 
-    def __init__(self, request: Request) -> None:
+    def __init__(self, request: SolveRequest) -> None:
         self._request = request
         if request.options.check and request.duration is None:
             check_fault_steps(request.faults, request.steps)
@@ -449,13 +449,13 @@ class PreparedSolve:
         return self._recorder
 
 
-def _leave_states(history: History, request: Request) -> None:
+def _leave_states(history: History, request: SolveRequest) -> None:
     """Give the history of a simulation with ``gather=False`` the interface that it has on MPI."""
     if history._has_state and not request.options.gather:
         history._drop_state(history.mean, history.local_state)
 
 
-def _log_resume(request: Request) -> None:
+def _log_resume(request: SolveRequest) -> None:
     """Name the file from which the run resumes, if there is one."""
     given = request.options.resume
     if request.resume is None or not isinstance(given, (str, os.PathLike)):
@@ -467,9 +467,9 @@ def _log_resume(request: Request) -> None:
         log_line(f"the run in {file} has already finished at step {request.first}")
 
 
-def _review_rounds(request: Request, history: History) -> None:
-    from dectool.problems.torch.rounds._judged import ModelJudge  # these import PyTorch
-    from dectool.problems.torch.rounds._review import review_rounds
+def _review_rounds(request: SolveRequest, history: History) -> None:
+    from dectool.problems.torch.rounds._evaluated_model import ModelJudge  # these import PyTorch
+    from dectool.problems.torch.rounds._warnings import review_rounds
 
     network = require_network(request.problem)
     ranks = [*map(int, request.judged.models(request.problem.ranks))]
@@ -482,7 +482,7 @@ def _review_rounds(request: Request, history: History) -> None:
         warn(message)
 
 
-def _describe(request: Request) -> dict[str, Any]:
+def _describe(request: SolveRequest) -> dict[str, Any]:
     """Return ``history.about``."""
     algorithm, problem, options = request.algorithm, request.problem, request.options
     about = {

@@ -185,7 +185,7 @@ def solve(
     """
     options = Options.select(locals())
     from dectool._runtime._simulation_lock import one_thread
-    from dectool._solve._request import Request
+    from dectool._solve._request import SolveRequest
     from dectool._solve._run import PreparedSolve
     from dectool._solve.arguments._checkpoint_lock import CheckpointLock
     from dectool._solve.arguments._memory import explain_memory_errors
@@ -200,7 +200,7 @@ def solve(
         closing(CheckpointLock()) as lock,
         use_study_seeds(study_seeds.get()),  # a resumed run sets its own
     ):
-        request = Request(algorithm, problem, options, lock)
+        request = SolveRequest(algorithm, problem, options, lock)
         request.options = replace(options, network=fit_network(network, request.problem.size))
         block.admit((algorithm, metrics, stop, channel, on_record))
         run = PreparedSolve(request)

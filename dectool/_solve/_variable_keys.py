@@ -26,11 +26,11 @@ from dectool._user_code._caches import KeptResults
 from dectool._user_code._code import assigned_in, globals_in, names_in
 from dectool._user_code._files import ReadFiles
 from dectool._user_code._generators import OwnGenerators
-from dectool._user_code._uses import Uses
+from dectool._user_code._unread_variables import Uses
 from dectool._user_code._walk import read_slots
 from dectool._user_code.hashing import _hashing
-from dectool._user_code.hashing._hidden import list_hidden
-from dectool._user_code.hashing._pieces import Pieces
+from dectool._user_code.hashing._chunked_array import Pieces
+from dectool._user_code.hashing._opaque_objects import list_hidden
 from dectool._user_code.hashing._source_text import describe_source
 from dectool._utils._optional import is_tensor
 from dectool.topology import Schedule, Topology

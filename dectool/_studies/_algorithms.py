@@ -59,7 +59,7 @@ from dectool._utils._checks import check_int, check_seconds
 from dectool._utils._origin import is_builtin
 from dectool._utils._text import nearest
 from dectool._utils._warnings import warn
-from dectool.backends._table import backend_of, check_system
+from dectool.backends._registry import backend_of, check_system
 from dectool.communicator import seeded_process
 from dectool.comparison import Comparison, Run
 from dectool.comparison._tuning import OWN_TOLERANCE, TOLERANCE
@@ -67,7 +67,7 @@ from dectool.errors import ArgumentError, ArgumentTypeError, DectoolError
 from dectool.metrics import _check_metrics, _select_measured
 from dectool.problems import Problem
 from dectool.problems._samplers import PHILOX, SAMPLERS, check_sampler
-from dectool.problems.objectives._absent import NoProblem
+from dectool.problems.objectives._no_problem import NoProblem
 from dectool.topology import Schedule, ring
 from dectool.topology._study_seed import use_study_seeds
 from dectool.topology.io._argument import convert_topology

@@ -11,7 +11,9 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast, final
 
-from dectool._studies._claims import (
+from dectool._studies._progress import StudyProgress
+from dectool._studies._retimed_runs import Families, Source
+from dectool._studies._run_locks import (
     BUSY,
     LOADED,
     Slot,
@@ -21,8 +23,6 @@ from dectool._studies._claims import (
     run_claimed,
     run_remotely,
 )
-from dectool._studies._families import Families, Source
-from dectool._studies._progress import StudyProgress
 from dectool._studies._storage import DOUBT, Reader, name_run, run_job, save, start_job
 from dectool._studies._trial import Outcome, Stored, Trial
 from dectool._studies._versions import TOO_OLD

@@ -26,9 +26,9 @@ from dectool._solve._inputs import (
 )
 from dectool._user_code._caches import CacheOwner
 from dectool._user_code._files import find_edited, is_data_file
-from dectool._user_code._imported import find_function_inputs
+from dectool._user_code._imported_inputs import find_function_inputs
 from dectool._user_code._inputs import Contents, Inputs, is_users_module, read_structure
-from dectool._user_code._uses import MOST_OBJECTS
+from dectool._user_code._unread_variables import MOST_OBJECTS
 from dectool._user_code._walk import list_names
 from dectool._utils._origin import is_builtin
 from dectool.problems.objectives._on_demand import Loader

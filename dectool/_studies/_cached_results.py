@@ -30,7 +30,7 @@ from dectool._user_code._lru_cache import Entry, add_entries, list_entries
 from dectool._user_code.hashing._fingerprint import Fingerprint, list_own_parts
 from dectool._user_code.hashing._hashing import Hasher
 from dectool._utils._warnings import Advice, warn
-from dectool.backends._jobs._pack import dumps
+from dectool.backends._jobs._pickling import dumps
 
 _MOST_ENTRIES = 1000
 """Number of a cache's entries that are hashed."""

@@ -12,16 +12,16 @@ from pathlib import Path
 from typing import Any, final
 
 from dectool._runtime._simulation_lock import one_thread
-from dectool._studies._claims import has_other_code
 from dectool._studies._executor import check_executor, find_folder, on_executor, reraise
 from dectool._studies._payloads import Payload, PayloadFiles
+from dectool._studies._run_locks import has_other_code
 from dectool._studies._storage import DOUBT
-from dectool._user_code._parts import list_state
+from dectool._user_code._mutable_parts import list_state
 from dectool._user_code._variables import Changes, Variables
 from dectool._user_code.hashing._fingerprint import Variable
 from dectool._utils._warnings import warn
 from dectool.backends._jobs._manifest import Manifest, create_manifest, find_used, name_variables
-from dectool.backends._jobs._pack import dumps, pack_code, unpack_code
+from dectool.backends._jobs._pickling import dumps, pack_code, unpack_code
 from dectool.backends._jobs._worker_messages import Job, Part
 from dectool.backends._jobs._workers import (
     ResidentWorker,

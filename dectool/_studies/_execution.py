@@ -16,11 +16,11 @@ from dectool._display._users_traceback import UsersTraceback
 from dectool._runtime._arguments import check_timeout, checked_variables
 from dectool._runtime._pool import TIMEOUT
 from dectool._studies._batch import Batch
-from dectool._studies._claims import Slot, run_share, would_join
 from dectool._studies._dispatch import Dispatcher
 from dectool._studies._earlier_runs import EarlierRuns
-from dectool._studies._in_job import TaskStudy
+from dectool._studies._launcher_tasks import TaskStudy
 from dectool._studies._progress import StudyProgress
+from dectool._studies._run_locks import Slot, run_share, would_join
 from dectool._studies._storage import Reader, find_place, lock_directory
 from dectool._studies._trial import Outcome, Stored, Trial
 from dectool._studies._versions import TOO_OLD

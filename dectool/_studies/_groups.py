@@ -19,14 +19,14 @@ from typing import Any, final
 
 import numpy as np
 
-from dectool._batched._stops import NotVectorized
+from dectool._batched._graph_breaks import NotVectorized
 from dectool._history_columns import has_negative_gap
 from dectool._runtime._seeded_schedule import name_random_schedules
 from dectool._solve.arguments._shards import loads_shards
 from dectool._solve.records._records import Records
+from dectool._studies._advice import SCHEDULES, are_equal_records
 from dectool._studies._effects import watch_effects
 from dectool._studies._joint_run import JointRun, Member
-from dectool._studies._review import SCHEDULES, are_equal_records
 from dectool._studies._solves import read_warnings, record_warnings, summarize
 from dectool._studies._trial import Outcome
 from dectool._user_code._vectorized import is_vectorized

@@ -12,28 +12,28 @@ from typing import Any, NamedTuple, final
 
 import numpy as np
 
-from dectool._batched._stops import Mismatch, NotVectorized
+from dectool._batched._graph_breaks import Mismatch, NotVectorized
 from dectool._batched._values import Batched, stacked
 from dectool._runtime._seeded_schedule import seed_schedule
 from dectool._solve.arguments._among import Judged, check_measured_rank, judged_by
 from dectool._solve.arguments._oracle import check_oracle
 from dectool._solve.arguments._start import starting_points
 from dectool._solve.execution._imperfect import ImperfectSteps
-from dectool._solve.records._fields import LazyFields
+from dectool._solve.records._lazy_state import LazyFields
 from dectool._solve.records._records import Records
 from dectool._user_code._caches import holds_caches
 from dectool._user_code._effects import protect_arrays
 from dectool._user_code._walk import find_reachable
 from dectool._utils._origin import is_builtin
 from dectool._utils._types import Array
-from dectool._vectorizer._blocks import select_rows
-from dectool._vectorizer._held import HeldData, find_held_data
+from dectool._vectorizer._captured_constants import HeldData, find_held_data
 from dectool._vectorizer._joint_backend import create_communicator
 from dectool._vectorizer._joint_graphs import JointGraphs
 from dectool._vectorizer._joint_oracle import JointOracle, JointView
 from dectool._vectorizer._plans import BatchedCalls, Plan, try_plans
+from dectool._vectorizer._row_columns import select_rows
 from dectool._vectorizer._subset import SubsetOracle
-from dectool._vectorizer._swept import merge
+from dectool._vectorizer._variants import merge
 from dectool._vectorizer._vectorize import (
     gather_state,
     run_vectorized,

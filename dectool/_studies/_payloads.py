@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, final
 
-from dectool.backends._jobs._pack import pickler_class
+from dectool.backends._jobs._pickling import pickler_class
 from dectool.backends._jobs._worker_messages import Job
 
 _LARGE = 256 << 10

@@ -14,9 +14,9 @@ import numpy as np
 from dectool._history_columns import select_numbers
 from dectool._solve._inputs import Sources
 from dectool._solve.records._interrupt import attach_comparison, expect_errors
+from dectool._studies._advice import SCHEDULES, Evidence, collect_evidence, review_runs
 from dectool._studies._cached_results import describe_conflict, find_conflict
 from dectool._studies._execution import Execution
-from dectool._studies._review import SCHEDULES, Evidence, collect_evidence, review_runs
 from dectool._studies._storage import CACHED, FOREIGN, UNCHECKED
 from dectool._studies._trial import Outcome, Trial
 from dectool._studies._versions import (

@@ -27,8 +27,8 @@ from dectool._studies._versions import (
     read_version,
     reuses_old_runs,
 )
+from dectool._user_code._file_searches import SEPARATOR
 from dectool._user_code._files import has_changed, is_deleted_data, is_readable
-from dectool._user_code._searches import SEPARATOR
 from dectool._user_code.hashing._fingerprint import Fingerprint, fingerprint, hash_variable
 from dectool._user_code.hashing._hashing import move_path
 from dectool._utils._grouping import group_by

@@ -6,7 +6,7 @@ from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from dectool._studies._families import Retiming
+from dectool._studies._retimed_runs import Retiming
 from dectool.comparison._run import Run
 
 Outcome = Mapping[str, Any]

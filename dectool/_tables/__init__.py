@@ -1,9 +1,9 @@
 """Readers of delimited text files, as written by spreadsheets, pandas, R or by hand."""
 
 from dectool._tables._cells import TRUTHS, is_missing, marks, number
+from dectool._tables._dialect import Shape, shape
 from dectool._tables._lines import DELIMITERS, Record, find_delimiter, preamble, records
 from dectool._tables._read import Columns, read
-from dectool._tables._shape import Shape, shape
 
 __all__ = [
     "DELIMITERS",

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from dectool._io._source import Source
+from dectool._io._input_files import Source
 from dectool._tables._cells import is_number, is_quantity
 from dectool.errors import DataError
 

@@ -14,12 +14,12 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from dectool._io._source import Source
+from dectool._io._input_files import Source
 from dectool._tables._cells import column, is_missing, number
+from dectool._tables._dialect import Shape
 from dectool._tables._header import check_repetition
 from dectool._tables._lines import records
 from dectool._tables._missing import sort_marks
-from dectool._tables._shape import Shape
 from dectool.errors import DataError
 
 _BLOCK = 4096

@@ -38,7 +38,7 @@ from dectool._user_code._inputs import (
     Variable,
     is_equal,
 )
-from dectool._user_code._uses import Uses
+from dectool._user_code._unread_variables import Uses
 from dectool._utils._origin import is_dectool
 from dectool._utils._text import listing
 from dectool._utils._types import F

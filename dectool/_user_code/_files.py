@@ -4,8 +4,8 @@ A file's *digest* is the hash of its contents, followed by "@" and its size and 
 spare a check from reading the file, and the hash tells a copied or touched file from an edited one.
 The digest of a missing file is empty, and that of a search is the hash of the names that it finds.
 
-Environment variables (``_environment.py``), modules (``_imported.py``) and tests for a path
-(``_existence.py``) count as input files too.
+Environment variables (``_environment.py``), modules (``_imported_inputs.py``) and tests for a path
+(``_path_tests.py``) count as input files too.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ from typing import Any, final
 
 from dectool._user_code._code import is_user_module
 from dectool._user_code._environment import VariableWatch, digest_variable, is_variable
-from dectool._user_code._existence import digest_test, find_tester, is_test, report_tests
-from dectool._user_code._handlers import catches_missing_file
-from dectool._user_code._imported import (
+from dectool._user_code._error_handlers import catches_missing_file
+from dectool._user_code._file_searches import EVENTS, MOST_NAMES, SEPARATOR, hash_names, read_search
+from dectool._user_code._imported_inputs import (
     find_module_inputs,
     forget_input,
     note_execution,
     note_input,
 )
-from dectool._user_code._searches import EVENTS, MOST_NAMES, SEPARATOR, hash_names, read_search
+from dectool._user_code._path_tests import digest_test, find_tester, is_test, report_tests
 from dectool._utils._installed import is_installed
 from dectool._utils._origin import is_dectool
 from dectool._utils._patches import NAMED_IMPORTS

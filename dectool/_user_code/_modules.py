@@ -3,7 +3,8 @@
 A module is compared with its source, for names to which the file assigns plain data exactly once,
 by an expression that is safe to evaluate again, for aliases of functions and classes, and for
 functions without decorators. This needs no second import, and stored keys depend on the result.
-What other processes get is decided by ``backends/_jobs/_changes.py``, for variables of any kind.
+What other processes get is decided by ``backends/_jobs/_changed_variables.py``, for variables of
+any kind.
 
 After ``importlib.reload``, a cluster starts new processes, since a rank cannot distinguish
 references to the old classes from references to the new ones.

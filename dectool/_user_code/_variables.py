@@ -2,7 +2,7 @@
 
 Ranks import these modules from their files: modules that are sent by value would define every class
 twice. So each variable is compared with the rank's own. A function or class that a module defines
-counts by name, and its parts (``_parts``) are variables of their own.
+counts by name, and its parts (``_mutable_parts``) are variables of their own.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from dectool._user_code._deferred_imports import read_globals
 from dectool._user_code._inputs import ABSENT
 from dectool._user_code._lru_cache import Entry
 from dectool._user_code._modules import changes, find_loaded, list_mentioned
-from dectool._user_code._parts import find_fields, list_definition, list_state
+from dectool._user_code._mutable_parts import find_fields, list_definition, list_state
 from dectool._user_code.hashing._digest import Digest, Place, locate
 from dectool._user_code.hashing._hashing import is_users
 from dectool._user_code.hashing._imports import (

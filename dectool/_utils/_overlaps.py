@@ -19,7 +19,7 @@ from dectool._utils._types import Array, Bytes
 
 @final
 @dataclass(eq=False)
-class Block:
+class MemoryRange:
     """The memory in which some overlapping arrays and tensors lie."""
 
     memory: Bytes
@@ -43,7 +43,7 @@ class View(NamedTuple):
     is_writable: bool
     requires_grad: bool
 
-    def create_in(self, block: Block, attributes: dict[str, Any]) -> Any:
+    def create_in(self, block: MemoryRange, attributes: dict[str, Any]) -> Any:
         """Return the array or tensor in a copy of its block; only a tensor has attributes."""
         if self.kind is np.ndarray:
             array = np.ndarray(self.shape, self.dtype, block.memory, self.offset, self.strides)
@@ -83,7 +83,7 @@ def is_strided(value: Any) -> bool:
     )
 
 
-def find_overlaps(values: Iterable[Any]) -> dict[int, tuple[Block, View]]:
+def find_overlaps(values: Iterable[Any]) -> dict[int, tuple[MemoryRange, View]]:
     """Locate, by id, those values in which a write to another would show, and these others.
 
     The blocks are the values' own memory, and valid while the values live.
@@ -104,7 +104,7 @@ def find_overlaps(values: Iterable[Any]) -> dict[int, tuple[Block, View]]:
             start = group[0].start
             start -= start % max(extent.layout.dtype.alignment for extent in group)
             size = max(extent.stop for extent in group) - start
-            block = Block(_view_address(start, (size,), None, "u1"))
+            block = MemoryRange(_view_address(start, (size,), None, "u1"))
             for _, _, layout, value in group:
                 view = View(
                     type(value),

@@ -1,7 +1,8 @@
 """What differs between Windows and POSIX systems, for the code that runs on both.
 
 Other modules of the research side use neither ``sys.platform`` nor names that Windows lacks, except
-for ``_mapping``. The rest of dectool calls :func:`require_posix` before it imports such names.
+for ``sim/_memory_files``. The rest of dectool calls :func:`require_posix` before it imports such
+names.
 """
 
 from __future__ import annotations

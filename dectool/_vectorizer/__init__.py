@@ -36,18 +36,18 @@ such a record.
 the user's own run. A checked call writes a few ranks' arguments and answers on tapes (``_tape``,
 ``_one_row``), and each of these ranks then repeats it on plain values. Only numbers come from the
 tape: an answer gets its form from the real communicator's ``close_array``, or it would repeat the
-fault. ``_roles`` picks the ranks whose lookups are unusual, and ``_repeatable`` decides whether the
-further call can be hidden. In ``solve``, a ``Mismatch`` goes straight to lockstep, with a new
-recorder.
+fault. ``_special_ranks`` picks the ranks whose lookups are unusual, and ``_repeatable`` decides
+whether the further call can be hidden. In ``solve``, a ``Mismatch`` goes straight to lockstep, with
+a new recorder.
 
 **Branch splitting.** At a branch, ``_groups`` drops the call and repeats it for each part of the
 ranks, a ``Group``, with the earlier answers from a log. This needs code without side effects, so
-``_held`` keeps its data constant during a call. ``_blocks`` copies and joins the groups' states,
-and ``_budget`` decides by counts when lockstep is cheaper. Branch splitting and lockstep share one
-oracle for any subset of the ranks (``_subset``).
+``_captured_constants`` keeps its data constant during a call. ``_row_columns`` copies and joins the
+groups' states, and ``_budget`` decides by counts when lockstep is cheaper. Branch splitting and
+lockstep share one oracle for any subset of the ranks (``_subset``).
 
 **Joint runs.** Several runs of ``compare`` become further rows of "stacked" (``_joint_backend``,
-``_joint_oracle``), and one algorithm stands for all their settings (``_swept``). On a random
+``_joint_oracle``), and one algorithm stands for all their settings (``_variants``). On a random
 schedule, each has its own graphs (``_joint_graphs``).
 
 ``communicator/_members`` describes each member of ``Communicator`` for the classes here that

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import final
 
-from dectool._batched._stops import NotVectorized, Tally
+from dectool._batched._graph_breaks import NotVectorized, Tally
 
 FEWEST_ROWS = 8
 """Rows below which one call for a group costs more than a call for each rank."""

@@ -17,9 +17,9 @@ from typing import Any, final
 import numpy as np
 
 from dectool._batched._conversions import Conversions
+from dectool._batched._graph_breaks import NotVectorized
+from dectool._batched._lookup_tables import CONTAINERS, create_table
 from dectool._batched._rules import share
-from dectool._batched._stops import NotVectorized
-from dectool._batched._tables import CONTAINERS, create_table
 from dectool._batched._values import KEEPS_LAYOUT, RANKS, Batched
 from dectool._runtime._simulation_lock import is_borrowed, on_borrow
 from dectool._user_code._code import globals_in, is_user_module

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import traceback
 
-from dectool._batched._stops import NotVectorized
+from dectool._batched._graph_breaks import NotVectorized
 from dectool._utils._origin import is_dectool
 from dectool.errors import DectoolError
 

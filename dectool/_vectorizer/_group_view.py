@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
 
+from dectool._batched._graph_breaks import TALLY, NotVectorized
+from dectool._batched._rank_objects import take_rows
 from dectool._batched._rules import share
-from dectool._batched._served import take_rows
-from dectool._batched._stops import TALLY, NotVectorized
 from dectool._batched._values import (
     RUNNING_RANK,
     Batched,
@@ -22,10 +22,10 @@ from dectool._batched._values import (
     stacked,
 )
 from dectool._utils._grouping import group_by
-from dectool._vectorizer._blocks import Opaque
 from dectool._vectorizer._by_rank import DataByRank
 from dectool._vectorizer._joint_graphs import read_topology
 from dectool._vectorizer._per_rank import call_per_rank
+from dectool._vectorizer._row_columns import Opaque
 from dectool._vectorizer._subset import SubsetClock, SubsetOracle
 from dectool._vectorizer._vectorize import (
     BatchedPayload,

@@ -19,14 +19,14 @@ from typing import Any, NamedTuple, final
 import greenlet
 import numpy as np
 
-from dectool._batched._served import take_rows
-from dectool._batched._stops import STOPS, TALLY, NotVectorized, Tally
+from dectool._batched._graph_breaks import STOPS, TALLY, NotVectorized, Tally
+from dectool._batched._rank_objects import take_rows
 from dectool._batched._values import Batched
 from dectool._utils._greenlets import create_greenlet
 from dectool._utils._grouping import group_by
-from dectool._vectorizer._blocks import Block, GroupedState, Opaque, join
 from dectool._vectorizer._budget import Budget
 from dectool._vectorizer._by_rank import DataByRank
+from dectool._vectorizer._captured_constants import HeldData
 from dectool._vectorizer._group_view import (
     ORACLE,
     GroupCommunicator,
@@ -34,7 +34,7 @@ from dectool._vectorizer._group_view import (
     Request,
     Services,
 )
-from dectool._vectorizer._held import HeldData
+from dectool._vectorizer._row_columns import GroupedState, Opaque, RowColumns, join
 from dectool._vectorizer._spot_check import SpotCheck
 from dectool._vectorizer._vectorize import run_vectorized
 from dectool.communicator.imperfect._operations import CALLERS
@@ -105,7 +105,7 @@ class Groups:
 
     def run(self, algorithm: Any, name: str, value: Any) -> GroupedState:
         """Return the state after a method, given a state or the batched starting points."""
-        blocks = value.blocks if type(value) is GroupedState else [Block(value, self._every)]
+        blocks = value.blocks if type(value) is GroupedState else [RowColumns(value, self._every)]
         # In a joint run, numbers of the algorithm differ between the rows.
         fields = vars(algorithm).values()
         swept = [(field, field._rows) for field in fields if type(field) is Batched]
@@ -126,8 +126,8 @@ class Groups:
         return GroupedState(results, self._every)
 
     def _run_groups(
-        self, method: _Method, blocks: Sequence[Block], swept: list[Any]
-    ) -> list[Block]:
+        self, method: _Method, blocks: Sequence[RowColumns], swept: list[Any]
+    ) -> list[RowColumns]:
         ready = [Group(self._services, block, block.rows, []) for block in blocks]
         graph, parts = self._by_length
         self._starts_divided = len(blocks) == 1 and graph is self._services.comm._topology
@@ -146,7 +146,7 @@ class Groups:
             outcome = self._run_until_blocked(group, method)
             if type(outcome) is _Call:
                 waiting.append((group, outcome))
-            elif type(outcome) is Block:
+            elif type(outcome) is RowColumns:
                 self._budget.add_call(len(group.rows), group.answers, group.tally)
                 results.append(outcome)
                 draws.append(group.shared_draws)
@@ -160,8 +160,8 @@ class Groups:
         """Start or continue the user's method for some ranks, in a greenlet from a pool.
 
         Returns:
-            A ``_Call`` if the method waits for the communicator or the oracle, a ``Block`` with
-            its new state if it has returned, or ``NotVectorized`` if these ranks disagree.
+            A ``_Call`` if the method waits for the communicator or the oracle, a ``RowColumns``
+            with its new state if it has returned, or ``NotVectorized`` if these ranks disagree.
         """
         if group.greenlet is not None:
             outcome = group.greenlet.switch()
@@ -177,10 +177,10 @@ class Groups:
             self._idle.append(group.greenlet)
         return outcome
 
-    def _call(self, group: Group, method: _Method) -> Block | NotVectorized:
+    def _call(self, group: Group, method: _Method) -> RowColumns | NotVectorized:
         """Run in the greenlet of a group."""
 
-        def call() -> Block:
+        def call() -> RowColumns:
             state = group.block.take(group.rows)
             recorded = self._spot.record(method, group.rows)
             result = recorded(GroupCommunicator(group), state, GroupOracle(group))
@@ -188,19 +188,19 @@ class Groups:
 
         TALLY.set(group.tally)
         try:
-            block: Block = run_vectorized(call, len(group.rows))
+            block: RowColumns = run_vectorized(call, len(group.rows))
         except NotVectorized as stop:
             return stop
         return block
 
-    def _store_state(self, state: Any, rows: IndexArray) -> Block:
+    def _store_state(self, state: Any, rows: IndexArray) -> RowColumns:
         """Return the state of some ranks in the form from which the next step gets copies.
 
         Raises:
             NotVectorized: A copy would not behave like the state, since that has a list or a dict
                 with a second name, or a compressed message of all ranks.
         """
-        block = Block(state, rows)
+        block = RowColumns(state, rows)
         containers = block.protect_aliases()
         if len({*map(id, containers)}) < len(containers) or any(map(self._held.holds, containers)):
             raise NotVectorized("keeps a container that other variables refer to")
@@ -258,12 +258,12 @@ class Groups:
             group.log.append((request[0], answer))
         return served
 
-    def _answer(self, request: Request, rows: IndexArray, read: Callable[[], Any]) -> Block:
-        def answer() -> Block:
-            return Block(self._services.answer(request, rows, read()), rows)
+    def _answer(self, request: Request, rows: IndexArray, read: Callable[[], Any]) -> RowColumns:
+        def answer() -> RowColumns:
+            return RowColumns(self._services.answer(request, rows, read()), rows)
 
         try:
-            block: Block = self._data.call_plainly(run_vectorized, answer, len(rows))
+            block: RowColumns = self._data.call_plainly(run_vectorized, answer, len(rows))
         except NotVectorized as stop:
             stop.cure = ""
             raise
@@ -306,7 +306,11 @@ class Group:
     """
 
     def __init__(
-        self, services: Services, block: Block, rows: IndexArray, log: list[tuple[str, Block]]
+        self,
+        services: Services,
+        block: RowColumns,
+        rows: IndexArray,
+        log: list[tuple[str, RowColumns]],
     ) -> None:
         self.services = services
         self.block = block
@@ -321,7 +325,7 @@ class Group:
         """Return the answer to a call that the group makes together with others."""
         if self._is_new():
             is_whole = len(self.rows) == len(self.services.every)
-            argument = (lambda: value) if is_whole else Block(value, self.rows)
+            argument = (lambda: value) if is_whole else RowColumns(value, self.rows)
             self.greenlet.parent.switch(_Call(request, argument))
         return self._read(request[0])
 
@@ -329,7 +333,7 @@ class Group:
         """Return the result of an action of this group alone, which no later call repeats."""
         if self._is_new():
             try:
-                self.log.append((name, Block(action(), self.rows)))
+                self.log.append((name, RowColumns(action(), self.rows)))
             except NotVectorized as stop:  # the action may have had its effect
                 stop.keys = None
                 stop.cure = ""

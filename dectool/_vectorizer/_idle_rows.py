@@ -9,16 +9,16 @@ from typing import Any, final
 
 import numpy as np
 
+from dectool._batched._graph_breaks import NotVectorized
 from dectool._batched._ragged import Ragged
 from dectool._batched._scalar_rules import is_python_number
 from dectool._batched._scalars import Scalars, read_numbers
-from dectool._batched._stops import NotVectorized
 from dectool._batched._values import Batched, combine, combine_numbers, is_singleton
 from dectool._utils._grouping import group_by
 from dectool._utils._types import Array
-from dectool._vectorizer._blocks import GroupedState
-from dectool._vectorizer._held import identify
+from dectool._vectorizer._captured_constants import identify
 from dectool._vectorizer._mixed_types import explain_mixed_numbers
+from dectool._vectorizer._row_columns import GroupedState
 from dectool.algorithms._states import _SCALARS, _like, _parts, is_plain, list_leaves, map_leaves
 
 

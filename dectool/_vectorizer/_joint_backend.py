@@ -13,9 +13,9 @@ from typing import Any, NoReturn, cast, final
 import numpy as np
 import scipy.sparse as sp
 
-from dectool._batched._served import Served
-from dectool._batched._stops import NotVectorized
-from dectool._batched._streams import Streams
+from dectool._batched._buffered_generators import Streams
+from dectool._batched._graph_breaks import NotVectorized
+from dectool._batched._rank_objects import Served
 from dectool._batched._values import RUNNING_RANK
 from dectool.communicator import Communicator, Settings, generator
 from dectool.communicator._random import NO_RANK, create_joint_streams
@@ -24,11 +24,11 @@ from dectool.communicator.operations._rounds import Rounds
 from dectool.sim import AlphaBeta, ComputeModel, NetworkModel
 from dectool.sim._random import StackedGenerator
 from dectool.sim.compute import _ComputeTimes
-from dectool.sim.stacked._by_rows import ByRows
 from dectool.sim.stacked._clock import RowsClock
 from dectool.sim.stacked._clocks import Clocks, MessageEdges, Sent
-from dectool.sim.stacked._done import take
+from dectool.sim.stacked._operations import ByRows
 from dectool.sim.stacked._plan import StackedPlan
+from dectool.sim.stacked._requests import take
 from dectool.topology import Schedule, Topology
 from dectool.topology.schedules._side_by_side import repeat_indices
 

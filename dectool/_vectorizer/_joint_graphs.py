@@ -10,13 +10,13 @@ from typing import Any, final
 
 import numpy as np
 
+from dectool._batched._graph_breaks import NotVectorized
+from dectool._batched._rank_objects import Served
 from dectool._batched._scalar_rules import look_up
-from dectool._batched._served import Served
-from dectool._batched._stops import NotVectorized
 from dectool._batched._values import Batched, stacked
 from dectool._utils._types import Ints
 from dectool.communicator import Communicator
-from dectool.communicator._exchanges import ExchangeLog
+from dectool.communicator._round_counts import ExchangeLog
 from dectool.topology import Schedule, Topology
 from dectool.topology._union import GraphUnion, unite
 from dectool.topology.schedules._side_by_side import join_steps

@@ -11,13 +11,13 @@ from typing import Any, NoReturn, final
 
 import numpy as np
 
-from dectool._batched._stops import NotVectorized
+from dectool._batched._graph_breaks import NotVectorized
 from dectool._batched._values import Batched, stacked
-from dectool._vectorizer._swept import list_by_member
+from dectool._vectorizer._variants import list_by_member
 from dectool._vectorizer._vectorize import VectorizedOracle
 from dectool.communicator import Communicator
 from dectool.problems import Oracle, Problem
-from dectool.problems._calling import ProblemCall
+from dectool.problems._calling_conventions import ProblemCall
 from dectool.problems._oracle import COMPUTED, Batch
 from dectool.problems.objectives._functions import FromFunctions
 

@@ -20,7 +20,7 @@ from typing import Any, Self, cast, final
 import greenlet
 import numpy as np
 
-from dectool._batched._stops import NotVectorized
+from dectool._batched._graph_breaks import NotVectorized
 from dectool._batched._values import RANKS, Batched, are_alike, combine
 from dectool._user_code._generators import OwnGenerators
 from dectool._utils._greenlets import create_greenlet

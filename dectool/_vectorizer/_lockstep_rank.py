@@ -9,7 +9,7 @@ from typing import Any, ClassVar, NoReturn, final
 
 import numpy as np
 
-from dectool._batched._stops import NotVectorized
+from dectool._batched._graph_breaks import NotVectorized
 from dectool._vectorizer._group_view import ORACLE
 from dectool._vectorizer._lockstep import (
     BY_ITSELF,
@@ -22,9 +22,9 @@ from dectool._vectorizer._lockstep import (
 from dectool._vectorizer._vectorize import describe_member
 from dectool.communicator import Clock, Communicator
 from dectool.communicator._checks import check_elapsed
-from dectool.communicator._exchanges import ExchangeLog
 from dectool.communicator._members import NON_BLOCKING, OPERATIONS, SAME_ON_ALL_RANKS
 from dectool.communicator._request import LazyRequest
+from dectool.communicator._round_counts import ExchangeLog
 from dectool.problems import Oracle
 from dectool.problems._oracle import COMPUTED, Batch
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from dectool._batched._stops import NotVectorized
+from dectool._batched._graph_breaks import NotVectorized
 from dectool._batched._values import Batched
 from dectool._utils._text import listing
 from dectool.algorithms._states import list_leaves

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from dectool._batched._device_base import DeviceArrayBase, is_device_array
-from dectool._batched._tables import Table
+from dectool._batched._lookup_tables import Table
 from dectool._batched._values import ROW, Batched, is_singleton
 from dectool._user_code._code import is_user_module
 from dectool._user_code._inputs import is_tensor_type

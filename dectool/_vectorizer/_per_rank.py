@@ -15,13 +15,13 @@ from typing import Any
 
 import numpy as np
 
-from dectool._batched._stops import NotVectorized
+from dectool._batched._graph_breaks import NotVectorized
 from dectool._batched._values import combine_results
 from dectool._user_code._code import assigned_in
 from dectool._user_code._effects import protect_arrays
 from dectool._user_code._walk import read_cells, walk
 from dectool._utils._origin import is_dectool
-from dectool._vectorizer._held import Contents
+from dectool._vectorizer._captured_constants import Contents
 from dectool.algorithms import Algorithm, State
 from dectool.algorithms._states import _SCALARS
 from dectool.communicator import Communicator

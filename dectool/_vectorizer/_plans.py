@@ -13,16 +13,16 @@ from typing import Any, NamedTuple, final
 import numpy as np
 
 from dectool._batched._batchable import check_batchable
-from dectool._batched._stops import TALLY, Cure, Mismatch, NotVectorized, Tally
-from dectool._batched._tables import Table
+from dectool._batched._graph_breaks import TALLY, Cure, Mismatch, NotVectorized, Tally
+from dectool._batched._lookup_tables import Table
 from dectool._batched._values import Batched
 from dectool._user_code._walk import find_reachable
 from dectool._utils._types import T
 from dectool._vectorizer._budget import FEWEST_ROWS, Budget, Retries
 from dectool._vectorizer._by_rank import DataByRank, Scope
+from dectool._vectorizer._captured_constants import HeldData
 from dectool._vectorizer._group_view import Services
 from dectool._vectorizer._groups import Groups
-from dectool._vectorizer._held import HeldData
 from dectool._vectorizer._mixed_types import explain_mixed_numbers
 from dectool._vectorizer._spot_check import SpotCheck
 from dectool._vectorizer._subset import SubsetOracle

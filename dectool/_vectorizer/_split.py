@@ -12,8 +12,8 @@ from dectool._batched._ragged import Ragged
 from dectool._batched._scalars import Scalars
 from dectool._batched._values import Batched
 from dectool._io._containers import map_items
-from dectool._vectorizer._blocks import GroupedState
 from dectool._vectorizer._one_row import is_own_dataclass
+from dectool._vectorizer._row_columns import GroupedState
 from dectool._vectorizer._vectorize import BatchedPayload
 from dectool.algorithms._rank_states import RankStates, find_layout
 from dectool.algorithms._states import (

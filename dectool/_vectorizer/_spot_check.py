@@ -17,13 +17,14 @@ from typing import Any, final
 
 import numpy as np
 
-from dectool._batched._stops import LOOKUPS, Mismatch
+from dectool._batched._graph_breaks import LOOKUPS, Mismatch
 from dectool._batched._values import Batched
 from dectool._device_arrays._placement import current_device
 from dectool._user_code._global_generators import GLOBAL, changed_since, global_states
 from dectool._user_code._undo import prepare_undo
 from dectool._user_code._vectorized import is_vectorized
 from dectool._utils._types import T
+from dectool._vectorizer._gpu_tolerance import Rounding
 from dectool._vectorizer._one_row import list_parts
 from dectool._vectorizer._repeatable import (
     count_changeable,
@@ -32,8 +33,7 @@ from dectool._vectorizer._repeatable import (
     is_constant,
     may_repeat,
 )
-from dectool._vectorizer._roles import Roles
-from dectool._vectorizer._rounding import Rounding
+from dectool._vectorizer._special_ranks import Roles
 from dectool._vectorizer._tape import LONGEST, Recording, Tape
 from dectool._vectorizer._vectorize import draws_outside
 from dectool.algorithms import Algorithm

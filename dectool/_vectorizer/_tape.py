@@ -17,8 +17,9 @@ from typing import Any, NamedTuple, final
 import numpy as np
 
 from dectool._batched._device_base import is_device_array
-from dectool._batched._stops import Mismatch
+from dectool._batched._graph_breaks import Mismatch
 from dectool._batched._values import RUNNING_RANK, Batched
+from dectool._vectorizer._gpu_tolerance import Rounded, Rounding
 from dectool._vectorizer._group_view import GroupGenerator
 from dectool._vectorizer._one_row import (
     Part,
@@ -29,7 +30,6 @@ from dectool._vectorizer._one_row import (
     is_any_array,
     list_parts,
 )
-from dectool._vectorizer._rounding import Rounded, Rounding
 from dectool._vectorizer._vectorize import BatchedPayload
 from dectool.algorithms._states import _like, _parts
 from dectool.communicator import Communicator

@@ -20,9 +20,9 @@ from typing import Any, final
 
 import numpy as np
 
+from dectool._batched._graph_breaks import STOPS, NotVectorized
 from dectool._batched._ragged import LARGEST, Lengths, Ragged, find_lengths
 from dectool._batched._rules import is_dense, share
-from dectool._batched._stops import STOPS, NotVectorized
 from dectool._batched._values import NUMBERS, RANKS, Batched, combine, combine_numbers, stacked
 from dectool._device_arrays._placement import current_device, is_device_array, to_host
 from dectool._user_code._code import is_user_module
@@ -46,7 +46,7 @@ from dectool.communicator._members import (
 from dectool.communicator._request import LazyRequest
 from dectool.compression import Payload
 from dectool.problems._oracle import Batch, Oracle, check_vector
-from dectool.sim.stacked._by_rows import AS_VIEWS
+from dectool.sim.stacked._operations import AS_VIEWS
 from dectool.topology import Topology
 
 _CONVERTING = ("dectool._batched.", Batch.__module__)

@@ -15,8 +15,8 @@ from typing import Any, NamedTuple, final
 
 import numpy as np
 
-from dectool._io._comparison import find_difference
 from dectool._io._containers import rebuild, take_apart
+from dectool._io._value_equality import find_difference
 from dectool._utils._grouping import group_by
 from dectool.algorithms._states import (
     _SCALARS,

@@ -10,8 +10,8 @@ import numpy as np
 from dectool._utils._checks import check_int, check_real
 from dectool.algorithms._algorithm import Gradient, State, StepSize
 from dectool.algorithms._compressed import CompressedAlgorithm, Compression
+from dectool.algorithms._compressed_mean import first_errors, mean_with_feedback
 from dectool.algorithms._needs import Needs
-from dectool.algorithms._two_phases import first_errors, mean_with_feedback
 from dectool.algorithms.compressed_gradients import _byte_mean
 from dectool.communicator import Communicator
 from dectool.compression import Compressor

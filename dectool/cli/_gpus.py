@@ -11,7 +11,7 @@ import numpy as np
 
 import dectool
 from dectool._utils._system import IS_WINDOWS, NEEDS_POSIX
-from dectool.backends.devices import _choice, _visibility
+from dectool.backends.devices import _selection, _visibility
 from dectool.cli._errors import describe
 from dectool.communicator import Communicator
 from dectool.communicator.arrays._devices import ON_DEVICE, on_device
@@ -56,7 +56,9 @@ def find_usable_libraries() -> list[str]:
 
         usable["torch"] = not is_gpu or bool(torch.version.cuda or torch.version.hip)
     return [
-        name for name, works in usable.items() if works and name in _choice.own_device().libraries
+        name
+        for name, works in usable.items()
+        if works and name in _selection.own_device().libraries
     ]
 
 
@@ -103,4 +105,4 @@ def _average(comm: Communicator) -> tuple[float, str]:
     x = on_device(
         np.array([float(comm.rank)]), "float64", find_usable_libraries()[0] + ON_DEVICE
     ).flat
-    return float(comm.neighbor_allreduce(x)[0]), str(_choice.own_device().identity())
+    return float(comm.neighbor_allreduce(x)[0]), str(_selection.own_device().identity())

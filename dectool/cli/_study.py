@@ -22,11 +22,11 @@ from dectool._studies._arguments import filled
 from dectool._studies._compare_arguments import CompareArguments
 from dectool._utils._text import listing
 from dectool.backends.devices._visibility import has_device
-from dectool.cli import _probe, _specs as specs, _survey
+from dectool.cli import _script_probe, _script_survey, _specs as specs
 from dectool.cli._errors import describe
 from dectool.comparison import Comparison
 from dectool.comparison._run import count_steps
-from dectool.integrations.script._card import find_preset, select_device
+from dectool.integrations.script._real_gpu import find_preset, select_device
 from dectool.integrations.script._state import Options, Trial
 
 DEFAULT_GPU = "a100"
@@ -103,7 +103,7 @@ class StudyRequest:
         return self._may_assume_gpu and "--cuda-is-cpu" in describe(error)
 
     def _run_probe(self, strategies: Sequence[str], limits: Trial | None = None) -> Comparison:
-        execute = functools.partial(_probe.run_probe, limits or _probe.QUICK)
+        execute = functools.partial(_script_probe.run_probe, limits or _script_probe.QUICK)
         call = inspect.signature(dectool.compare).bind(strategies, **self._collect_arguments("sim"))
         call.apply_defaults()
         given = CompareArguments(call.arguments)
@@ -120,13 +120,13 @@ class StudyRequest:
             return None
         if not count_steps(probe.runs):  # they have neither a scalar loss nor a metric
             return None
-        typer.echo(_probe.describe_wait(probe))
+        typer.echo(_script_probe.describe_wait(probe))
         return probe
 
     def _probe_and_compare(self, strategies: Sequence[str], backend: str) -> Comparison:
         can_probe = isinstance(self.subject, str) and backend.startswith("sim")
         if can_probe and (probe := self._try_probe(lambda: self._run_probe(strategies))):
-            _probe.print_cost(probe, probe.about["planned_runs"])
+            _script_probe.print_cost(probe, probe.about["planned_runs"])
         return self._compare(strategies, backend)
 
     def run(self, strategies: Sequence[str], backends: Sequence[str]) -> Comparison:
@@ -134,7 +134,7 @@ class StudyRequest:
         is_open = self.common.get("device", "") is None and not self.common["cuda_is_cpu"]
         if is_open and "mpi" not in backends and has_device():
             text = "the ranks compute on the CPU; use this machine's GPU with --device cuda"
-            typer.echo(_survey.format_row("device", text, "--device"))
+            typer.echo(_script_survey.format_row("device", text, "--device"))
         if not strategies:
             return self._run_defaults()
         parts = []
@@ -150,7 +150,7 @@ class StudyRequest:
             self._print_opening(parts[0], is_simulated=backends[0] != "mpi")
         else:
             name = parts[0].about["problem"]
-            typer.echo(_survey.format_row("function", f"{name}: {self._ranks} ranks", "-n"))
+            typer.echo(_script_survey.format_row("function", f"{name}: {self._ranks} ranks", "-n"))
         typer.echo()
         return functools.reduce(operator.add, parts)
 
@@ -158,7 +158,7 @@ class StudyRequest:
         """Run the script with DDP, and then with the strategies that may be faster."""
         script = self._fill_options()
         if self._may_assume_gpu:
-            self._assume_gpu(_survey.may_use_gpu(script))
+            self._assume_gpu(_script_survey.may_use_gpu(script))
         may_need_gpu = self.assumes_gpu
         if answer := self._probe_defaults():
             typer.echo()
@@ -171,13 +171,13 @@ class StudyRequest:
             self._assume_gpu(True)  # it may need one only after the probe's steps
             baseline = self._run_baseline()
         self._print_opening(baseline, is_simulated=True)
-        typer.echo(_survey.describe_wait(baseline))
-        strategies = _survey.choose_strategies(baseline, self._network, self._ranks)
+        typer.echo(_script_survey.describe_wait(baseline))
+        strategies = _script_survey.choose_strategies(baseline, self._network, self._ranks)
         if not strategies:
             typer.echo()
             return baseline
         strategies = self._select_safe(strategies, script, baseline)
-        typer.echo(_survey.format_row("trying", listing(strategies), "--strategy") + "\n")
+        typer.echo(_script_survey.format_row("trying", listing(strategies), "--strategy") + "\n")
         return self._compare(["ddp", *strategies], "sim")
 
     def _probe_defaults(self) -> Comparison | None:
@@ -185,15 +185,15 @@ class StudyRequest:
         run = functools.partial(self._run_probe, ["ddp"])
         if (probe := self._try_probe(lambda: self._run_without_unused_gpu(run))) is None:
             return None
-        if count_steps(probe.runs) == 1 and _probe.hardly_waits(probe):
-            probe = self._try_probe(lambda: run(_probe.PAST_WARMUP)) or probe
+        if count_steps(probe.runs) == 1 and _script_probe.hardly_waits(probe):
+            probe = self._try_probe(lambda: run(_script_probe.PAST_WARMUP)) or probe
         # Faults may make DDP wait later.
-        if _probe.hardly_waits(probe) and not self.simulated["faults"]:
-            typer.echo(_survey.describe_compute(probe, self._name_compute()))
+        if _script_probe.hardly_waits(probe) and not self.simulated["faults"]:
+            typer.echo(_script_survey.describe_compute(probe, self._name_compute()))
             return probe
         controls = int(self.common["control"])
         runs_per_strategy = probe.about["planned_runs"] // (1 + controls)
-        _probe.print_cost(probe, runs_per_strategy * (_DEFAULT_STRATEGIES + controls))
+        _script_probe.print_cost(probe, runs_per_strategy * (_DEFAULT_STRATEGIES + controls))
         return None
 
     def _run_without_unused_gpu(self, run: Callable[[], Comparison]) -> Comparison:
@@ -201,7 +201,7 @@ class StudyRequest:
         result = run()
         if self.assumes_gpu and not result.about["script"]["uses_gpu"]:
             text = "the script leaves it unused, so its steps are timed again on the CPU"
-            typer.echo(_survey.format_row("GPU", text, "--gpu"))
+            typer.echo(_script_survey.format_row("GPU", text, "--gpu"))
             self._assume_gpu(False)
             try:
                 result = run()
@@ -237,8 +237,8 @@ class StudyRequest:
         settings |= {"network": self._network, "compute": self._create_compute_model()}
         script, settings = select_device(self.common["device"], script, "sim", settings)
         run_directory = Path(self.common["directory"], baseline.runs[0].directory)
-        safe, text = _survey.select_safe(strategies, script, settings, run_directory)
-        typer.echo(_survey.format_row("check", text, "dectool run --check"))
+        safe, text = _script_survey.select_safe(strategies, script, settings, run_directory)
+        typer.echo(_script_survey.format_row("check", text, "dectool run --check"))
         return safe
 
     def _name_compute(self) -> str:
@@ -255,7 +255,7 @@ class StudyRequest:
     def _print_opening(self, comparison: Comparison, *, is_simulated: bool) -> None:
         compute = self._name_compute() if is_simulated else "measured"
         name = Path(self.subject).name
-        for line in _survey.describe(comparison, name, self._ranks, compute):
+        for line in _script_survey.describe(comparison, name, self._ranks, compute):
             typer.echo(line)
 
     def format_command(self) -> str:

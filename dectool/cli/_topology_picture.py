@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from dectool._utils._text import format_size
-from dectool.cli._measures import Row
 from dectool.cli._output import format_number, new_figure
+from dectool.cli._topology_metrics import Row
 from dectool.plotting import draw_topology, literal
 from dectool.plotting._axes import show_bytes
-from dectool.plotting._looks import COLORS, shape
+from dectool.plotting._line_styles import COLORS, shape
 from dectool.topology import Schedule, Topology
 
 if TYPE_CHECKING:

@@ -27,8 +27,8 @@ from dectool.cli._errors import FAILED, describe, print_message
 from dectool.cli._faults import check_detection, parse_faults
 from dectool.cli._options import make_option
 from dectool.cli._output import check_target, divert_prints, new_figure, save_figure
+from dectool.cli._script_survey import format_row
 from dectool.cli._study import DEFAULT_GPU, StudyRequest, count_spawned
-from dectool.cli._survey import format_row
 from dectool.cli._tables import print_json, save_table
 from dectool.cli.plan import _load_function
 from dectool.comparison import Comparison
@@ -329,7 +329,7 @@ def _share_imports(command: Callable[..., None]) -> Callable[..., None]:
     @functools.wraps(command)
     def wrapped(**arguments: Any) -> None:
         from dectool.backends._jobs._forkserver import serve
-        from dectool.backends._jobs._template import keep_template
+        from dectool.backends._jobs._process_template import keep_template
 
         with ExitStack() as stack:
             # The command reports a missing PyTorch or an invalid variable.

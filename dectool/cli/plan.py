@@ -27,7 +27,7 @@ from dectool.cli._output import (
 from dectool.cli._tables import print_json
 from dectool.errors import ArgumentError
 from dectool.integrations.script._source import parse
-from dectool.sim._values import prefix_errors
+from dectool.sim._validation import prefix_errors
 
 
 def plan(

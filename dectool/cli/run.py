@@ -32,8 +32,8 @@ from dectool.cli._output import (
 from dectool.cli._tables import print_json
 from dectool.errors import ArgumentError
 from dectool.integrations.script import _source
-from dectool.integrations.script._card import select_device
 from dectool.integrations.script._launch import launch_on
+from dectool.integrations.script._real_gpu import select_device
 from dectool.integrations.script._state import Options
 from dectool.topology._parsing import parse_worker_topology
 

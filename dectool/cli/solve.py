@@ -11,7 +11,7 @@ import typer
 import dectool
 from dectool import algorithms
 from dectool._runtime._arguments import default_backend
-from dectool._runtime._named import Named, find_named, names_file
+from dectool._runtime._file_objects import Named, find_named, names_file
 from dectool._runtime._run import DETECTION
 from dectool._solve.pilot._pilot import build_converging
 from dectool._utils._text import nearest

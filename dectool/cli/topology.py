@@ -12,10 +12,10 @@ import dectool
 from dectool._utils._text import format_size, make_printable, nearest
 from dectool.cli import _options as options, _specs as specs
 from dectool.cli._errors import print_message
-from dectool.cli._measures import ITEM, Row, measure, weights_of
 from dectool.cli._options import make_option
 from dectool.cli._output import check_target, console, format_number, save_figure
 from dectool.cli._tables import check_table, print_json, save_table
+from dectool.cli._topology_metrics import ITEM, Row, measure, weights_of
 from dectool.cli._topology_picture import draw, new_picture
 from dectool.errors import ArgumentError, DectoolError
 from dectool.topology import Schedule, Topology

@@ -20,13 +20,13 @@ from dectool.communicator._random import (
     generator as generator,
     has_entry_for_each as has_entry_for_each,
 )
-from dectool.communicator._report import (
+from dectool.communicator._request import Request
+from dectool.communicator._wait_report import (
     EARLY as EARLY,
     describe_channel as describe_channel,
     left_by_exit as left_by_exit,
     source_line as source_line,
 )
-from dectool.communicator._request import Request
 from dectool.communicator.arrays._packing import Message as Message
 from dectool.communicator.operations import (
     ByMessages as ByMessages,

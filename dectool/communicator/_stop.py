@@ -25,7 +25,7 @@ import greenlet
 
 from dectool._utils._processes import flush_files
 from dectool._utils._system import USER_SIGNALS, register_at_fork
-from dectool.communicator._shelter import SIGNALS, shelter_children
+from dectool.communicator._loader_signals import SIGNALS, shelter_children
 from dectool.errors import DeadlockError, MessageLostError
 
 WARNINGS = USER_SIGNALS

@@ -12,7 +12,6 @@ from dectool.compression._blocktopk import BlockTopK
 from dectool.compression._cast import Cast
 from dectool.compression._compressor import Compressor, Payload
 from dectool.compression._difference import EF21, Difference
-from dectool.compression._draw import RandomSource
 from dectool.compression._feedback import ErrorFeedback
 from dectool.compression._identity import Identity
 from dectool.compression._lowrank import LowRank
@@ -21,6 +20,7 @@ from dectool.compression._moniqua import Moniqua
 from dectool.compression._natural import Natural
 from dectool.compression._pertensor import PerTensor
 from dectool.compression._qsgd import QSGD
+from dectool.compression._random_source import RandomSource
 from dectool.compression._randomk import RandomK
 from dectool.compression._registry import COMPRESSORS, get
 from dectool.compression._sign import ScaledSign

@@ -10,8 +10,8 @@ import numpy as np
 from dectool._kernels import largest_places
 from dectool._utils._checks import check_int
 from dectool._utils._types import Array
-from dectool.compression._draw import RandomSource
 from dectool.compression._packing import pack, packed_size, padding_is_zero, unpack
+from dectool.compression._random_source import RandomSource
 from dectool.compression._sparsifier import Rows, Sparsifier
 
 

@@ -13,13 +13,13 @@ from dectool._kernels import (
     float32_to_bfloat16,
     float32_to_float16,
 )
-from dectool._kernels._room import empty_message
+from dectool._kernels._buffer_pool import empty_message
 from dectool._utils._text import nearest
 from dectool._utils._types import Array
 from dectool.compression._compressor import Compressor
-from dectool.compression._draw import RandomSource
 from dectool.compression._formats import tiles, unraw, working
 from dectool.compression._kernel_info import KernelInfo
+from dectool.compression._random_source import RandomSource
 from dectool.errors import ArgumentError, MissingDependencyError
 
 # Bits of precision including the hidden one, smallest subnormal, and largest finite number.

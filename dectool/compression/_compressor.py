@@ -32,9 +32,9 @@ from dectool.communicator.arrays._devices import (
     on_device,
     resident_with,
 )
-from dectool.compression._draw import RandomSource
 from dectool.compression._formats import ITEMSIZE, check_dtype, narrow, saturate, widen, working
 from dectool.compression._kernel_info import KernelInfo
+from dectool.compression._random_source import RandomSource
 from dectool.errors import ArgumentTypeError, ContractError, UnsupportedOperation
 
 REGISTERED: dict[str, type[Any]] = {}

@@ -9,8 +9,8 @@ import numpy as np
 
 from dectool._utils._types import Array
 from dectool.compression._compressor import Compressor
-from dectool.compression._draw import RandomSource
 from dectool.compression._formats import ITEMSIZE, from_bytes, to_bytes
+from dectool.compression._random_source import RandomSource
 
 
 @final

@@ -12,8 +12,8 @@ from dectool._utils._checks import check_int
 from dectool._utils._types import Array
 from dectool.compression import _norms
 from dectool.compression._compressor import Compressor
-from dectool.compression._draw import RandomSource
 from dectool.compression._formats import ITEMSIZE, LARGEST, from_bytes, to_bytes
+from dectool.compression._random_source import RandomSource
 from dectool.errors import ArgumentError, ArgumentTypeError
 
 

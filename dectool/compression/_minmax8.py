@@ -17,9 +17,9 @@ from dectool._kernels import (
 from dectool._utils._checks import check_int
 from dectool._utils._types import Array
 from dectool.compression._compressor import Compressor
-from dectool.compression._draw import RandomSource
 from dectool.compression._formats import ITEMSIZE, from_bytes
 from dectool.compression._kernel_info import KernelInfo
+from dectool.compression._random_source import RandomSource
 
 
 @final

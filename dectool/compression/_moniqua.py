@@ -10,9 +10,9 @@ import numpy as np
 from dectool._utils._checks import check_int, check_real
 from dectool._utils._types import Array
 from dectool.compression._compressor import Compressor
-from dectool.compression._draw import RandomSource
 from dectool.compression._formats import tiles, working
 from dectool.compression._packing import pack_into, packed_size, padding_is_zero, unpack_from
+from dectool.compression._random_source import RandomSource
 from dectool.errors import ArgumentError
 
 _FAR = 2.0**40

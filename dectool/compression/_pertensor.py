@@ -12,7 +12,7 @@ from typing import Any, ClassVar, final
 from dectool._utils._types import Array
 from dectool.communicator.arrays._arrays import Leaf, Phantom
 from dectool.compression._compressor import Compressor, Payload
-from dectool.compression._draw import RandomSource
+from dectool.compression._random_source import RandomSource
 from dectool.errors import ArgumentTypeError
 
 

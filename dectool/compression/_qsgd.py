@@ -15,7 +15,6 @@ from dectool._utils._text import nearest
 from dectool._utils._types import Array
 from dectool.compression import _elias, _norms
 from dectool.compression._compressor import Compressor
-from dectool.compression._draw import RandomSource
 from dectool.compression._formats import raw, tiles, unraw, working
 from dectool.compression._kernel_info import KernelInfo
 from dectool.compression._packing import (
@@ -25,6 +24,7 @@ from dectool.compression._packing import (
     unpack,
     unpack_from,
 )
+from dectool.compression._random_source import RandomSource
 from dectool.errors import ArgumentError
 
 _NORMS = {"l2": _norms.norm, "max": _norms.largest}

@@ -10,8 +10,8 @@ import numpy as np
 
 from dectool._seeds._seeding import FEWEST, POOL, create_generators, hash_seeds
 from dectool._utils._types import Array
-from dectool.compression._draw import RandomSource
 from dectool.compression._formats import raw, unraw
+from dectool.compression._random_source import RandomSource
 from dectool.compression._sparsifier import Rows, Sparsifier, check_count_or_fraction, kept
 
 _FEW = 256

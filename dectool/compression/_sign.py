@@ -11,10 +11,10 @@ from dectool._kernels import pack_signs, unpack_signs
 from dectool._utils._types import Array
 from dectool.compression import _norms
 from dectool.compression._compressor import Compressor
-from dectool.compression._draw import RandomSource
 from dectool.compression._formats import raw, unraw, working
 from dectool.compression._kernel_info import KernelInfo
 from dectool.compression._packing import packed_size, padding_is_zero
+from dectool.compression._random_source import RandomSource
 
 
 @final

@@ -11,9 +11,9 @@ import numpy as np
 from dectool._utils._checks import check_int, check_real, is_int
 from dectool._utils._types import Array
 from dectool.compression._compressor import Compressor, not_a_sparsifier
-from dectool.compression._draw import RandomSource
 from dectool.compression._formats import ITEMSIZE, from_bytes, to_bytes, working
 from dectool.compression._packing import place_size, read_places
+from dectool.compression._random_source import RandomSource
 from dectool.errors import ArgumentError, ArgumentTypeError
 
 Rows = Array | list[Array]

@@ -10,9 +10,9 @@ import numpy as np
 from dectool._kernels import at_least, largest_places, magnitudes
 from dectool._utils._checks import check_real
 from dectool._utils._types import Array
-from dectool.compression._draw import RandomSource
 from dectool.compression._kernel_info import KernelInfo
 from dectool.compression._packing import place_size, read_places, write_places
+from dectool.compression._random_source import RandomSource
 from dectool.compression._sparsifier import Rows, WithPlaces, check_count_or_fraction, kept
 
 

@@ -10,9 +10,9 @@ import numpy as np
 from dectool._utils._types import Array
 from dectool.compression import _norms
 from dectool.compression._compressor import Compressor
-from dectool.compression._draw import RandomSource
 from dectool.compression._formats import raw, unraw, working
 from dectool.compression._packing import pack, packed_size, padding_is_zero, unpack
+from dectool.compression._random_source import RandomSource
 
 
 @final

@@ -10,9 +10,9 @@ import numpy as np
 from dectool._utils._types import Array
 from dectool.communicator.arrays._arrays import Phantom, close_array
 from dectool.compression._compressor import Compressor, Payload, open_rows
-from dectool.compression._draw import RandomSource
 from dectool.compression._formats import narrow, saturate, widen
 from dectool.compression._lowrank import LowRank
+from dectool.compression._random_source import RandomSource
 from dectool.compression._stateful import Memory, StatefulCompressor
 from dectool.errors import ArgumentTypeError
 

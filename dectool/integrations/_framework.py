@@ -21,8 +21,8 @@ from dectool.errors import ArgumentError, MissingDependencyError
 from dectool.optim import checkpoint
 from dectool.optim._engine._step import StrategyStepper
 from dectool.optim._engine._wrapping import find_innermost, is_sharded_optimizer
+from dectool.optim._params._chunks import in_parts
 from dectool.optim._params._collectives import allreduce_survivors
-from dectool.optim._params._pieces import in_parts
 from dectool.optim.strategies._from_algorithm import as_strategy
 
 

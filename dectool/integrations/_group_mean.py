@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from dectool._utils._torch_compat import start_all_gather, start_all_to_all
-from dectool.backends.devices import _twins
+from dectool.backends.devices import _reference_kernels
 from dectool.backends.devices._mean_plan import MeanOperands, MeanPlan
 from dectool.backends.devices._torch_device import TorchGpu
 from dectool.communicator.arrays._devices import MeanSpec
@@ -72,7 +72,7 @@ class GroupMean:
 
         def launch(phase: int) -> None:
             if gpu is None:
-                _twins.run(plan.phases[phase], *memory)
+                _reference_kernels.run(plan.phases[phase], *memory)
             else:
                 inputs = [*memory[1:], gpu.memory(self._tables[phase])]
                 gpu.launch(plan.phases[phase], memory[0], inputs, stream)

@@ -8,7 +8,7 @@ import re
 from typing import Any
 
 from dectool import algorithms, optim
-from dectool._runtime._named import find_named, names_file
+from dectool._runtime._file_objects import find_named, names_file
 from dectool._utils import _spec, _units as units
 from dectool._utils._spec import Convert, parse_spec, parse_value, plain
 from dectool._utils._text import nearest

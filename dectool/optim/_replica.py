@@ -21,6 +21,7 @@ from dectool.communicator.arrays._spec import Spec
 from dectool.communicator.windows._window import Window
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.optim._params import _flat, _spans
+from dectool.optim._params._chunks import by_pieces
 from dectool.optim._params._collectives import allreduce_survivors
 from dectool.optim._params._parameters import (
     Parameters,
@@ -32,7 +33,6 @@ from dectool.optim._params._parameters import (
     view_like,
 )
 from dectool.optim._params._passes import BackwardPasses
-from dectool.optim._params._pieces import by_pieces
 from dectool.optim._params._recurrent import WeightBlock
 from dectool.optim._params._timing import Timing
 from dectool.optim._pipeline._deferred import DeferredAverage

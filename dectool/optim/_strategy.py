@@ -34,8 +34,8 @@ from dectool.communicator._request import Waitable
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.errors import ArgumentError
 from dectool.optim._params import _flat
+from dectool.optim._params._chunks import by_pieces
 from dectool.optim._params._collectives import allreduce_survivors, find_differing
-from dectool.optim._params._pieces import by_pieces
 from dectool.optim._pipeline._gather import PendingGather
 from dectool.optim._pipeline._mean import start_average
 from dectool.optim._replica import Replica

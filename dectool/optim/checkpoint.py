@@ -18,11 +18,11 @@ from dectool._training.replay._earlier_versions import versions
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError, ArgumentTypeError, DataError, UnsupportedOperation
 from dectool.optim._checkpoint import _format1, _manifest, _non_finite, _state, _storage
+from dectool.optim._checkpoint._collectives import LiveRanks
 from dectool.optim._checkpoint._commit import commit
 from dectool.optim._checkpoint._generators import restore_rng
 from dectool.optim._checkpoint._locate import find_checkpoint
 from dectool.optim._checkpoint._reader import CheckpointReader
-from dectool.optim._checkpoint._together import LiveRanks
 from dectool.optim._data._loader import Loader
 from dectool.optim._engine import _serialization
 from dectool.optim._optimizer import DistributedOptimizer

@@ -18,9 +18,9 @@ from dectool._io._archive import read_archive, write_archive
 from dectool._utils._types import Bools, Floats
 from dectool.communicator import Communicator
 from dectool.communicator._timeline import Number
-from dectool.communicator.operations._site import find_loop
+from dectool.communicator.operations._restart_interface import find_loop
 from dectool.errors import ArgumentError
-from dectool.optim._checkpoint._together import LiveRanks
+from dectool.optim._checkpoint._collectives import LiveRanks
 from dectool.optim._params._timing import Recorded, costs_of
 
 if TYPE_CHECKING:

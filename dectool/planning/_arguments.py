@@ -16,7 +16,7 @@ from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.planning import _sites
 from dectool.planning._goodput import Failures
 from dectool.planning._model import ModelSpec
-from dectool.sim import Fabric, _values as values
+from dectool.sim import Fabric, _validation as values
 
 if TYPE_CHECKING:
     from dectool.planning._candidates import Candidate

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from dectool._utils._text import format_size
 from dectool.errors import ArgumentError
 from dectool.optim import AllReduce
-from dectool.planning import _arguments, _memory, _ranges
+from dectool.planning import _arguments, _memory, _uncertainty
 from dectool.planning._candidates import Candidate
 from dectool.planning._model import Source
 from dectool.planning._recipe import FUSED_LOSSES, SHARDINGS, Recipe
@@ -62,7 +62,7 @@ def create_scenario(
     if options.get("given_time") is None:
         found = found.with_typical_batch()
     else:
-        options["errors"] = _ranges.get_measured_errors(fabric, recipe.count_shards(fabric))
+        options["errors"] = _uncertainty.get_measured_errors(fabric, recipe.count_shards(fabric))
     scenario = Scenario(found, fabric, recipe=recipe, source=source, **options)
     return _find_largest_batch(scenario) if is_searched else scenario
 

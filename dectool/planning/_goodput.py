@@ -23,7 +23,7 @@ from dectool.communicator import Communicator, Settings
 from dectool.errors import ArgumentError
 from dectool.optim._traits import ASYNCHRONY, GOSSIP
 from dectool.planning._arithmetic import accepted_optimizer
-from dectool.planning._mirror import run_timed
+from dectool.planning._symmetry import run_timed
 from dectool.topology import Schedule
 
 if TYPE_CHECKING:

@@ -10,11 +10,11 @@ from dectool._utils._checks import check_int
 from dectool._utils._text import duration, format_count
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.optim import AllReduce
-from dectool.planning import _arguments, _costs, _ranges
+from dectool.planning import _arguments, _costs, _uncertainty
 from dectool.planning._candidates import Candidate
 from dectool.planning._model import Source
 from dectool.planning._simulation import Scenario
-from dectool.sim import Fabric, _values as values
+from dectool.sim import Fabric, _validation as values
 
 _EXAMPLE = "'1.21s', '1.21s@1x4096' or '1.21s@1x4096,n=8,model=llama-3.2-1b'"
 _WORDS = {"true": True, "false": False}
@@ -112,9 +112,9 @@ def calibrate(scenario: Scenario, measured: Measurement) -> Scenario:
         scenario.shards,
     )
     ranks = measured.ranks or reference.shards
-    errors = _ranges.get_measured_errors(fabric, ranks, is_same=is_same)
+    errors = _uncertainty.get_measured_errors(fabric, ranks, is_same=is_same)
     if measured.model is not None and _list_shapes(reference) != _list_shapes(scenario):
-        errors = _ranges.OTHER_MODEL
+        errors = _uncertainty.OTHER_MODEL
     note = (
         f"Measured: {duration(measured.seconds)} for {reference.model.name} with "
         f"{reference.recipe.accumulate} x ({reference.model.shape}) on "

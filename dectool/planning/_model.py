@@ -23,8 +23,8 @@ from dectool.errors import ArgumentError, ArgumentTypeError, DectoolError
 from dectool.optim.flops import Profile, _profile, _ready_at
 from dectool.planning import _configs
 from dectool.planning._architectures import ARCHITECTURES
+from dectool.planning._model_transforms import rewrite
 from dectool.planning._recipe import Passes
-from dectool.planning._rewriting import rewrite
 
 
 class Tensor(NamedTuple):

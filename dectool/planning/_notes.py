@@ -12,7 +12,7 @@ from dectool._utils._text import duration, format_size
 from dectool.compression._compressor import find_kernel_info
 from dectool.optim._traits import ASYNCHRONY, NOTHING
 from dectool.optim.strategies._from_algorithm import as_strategy
-from dectool.planning import _advice, _convergence, _held, _memory, _ranges
+from dectool.planning import _advice, _convergence, _memory, _strategy_memory, _uncertainty
 from dectool.planning._result import TIE, Prediction
 from dectool.sim.fabric._calibration import compressor_name
 from dectool.sim.gpu._gpu import HOST_CODEC
@@ -67,7 +67,8 @@ def _fit(plan: Plan, scenario: Scenario) -> Iterator[str]:
         yield "The weights and the optimizer alone do not fit, so times are rough."
     yield from list_offloads(plan)
     if min(scenario.shards, scenario.simulated.size) > 1 and any(
-        _held.is_plain_hsdp(scenario, candidate) for candidate in plan._candidates.values()
+        _strategy_memory.is_plain_hsdp(scenario, candidate)
+        for candidate in plan._candidates.values()
     ):
         yield (
             "AllReduce() has the memory of PyTorch's own HSDP; as a strategy it holds "
@@ -175,12 +176,15 @@ def _hardware(scenario: Scenario) -> Iterator[str]:
             f"computation by {gpu.interference:.0%}"
             + (f"; steps vary by {gpu.jitter:.0%}." if scenario.jitter is None else ".")
         )
-    errors = {"computation": scenario.errors, "communication": _ranges.get_network_errors(scenario)}
+    errors = {
+        "computation": scenario.errors,
+        "communication": _uncertainty.get_network_errors(scenario),
+    }
     ranges = [
         f"{name} takes {low:g} to {high:g} times as long as planned ({basis})"
         for name, (low, high, basis) in [*errors.items()][: 1 + (fabric.size > 1)]
     ]
-    is_modeled = scenario.errors == _ranges.MODELED
+    is_modeled = scenario.errors == _uncertainty.MODELED
     advice = " Narrow them with a measured step (--measured)." if is_modeled else ""
     yield f"Ranges: in about 80% of cases, {', and '.join(ranges)}.{advice}"
     if max(fabric.node_sizes) > 1 and fabric.intra_node is None:

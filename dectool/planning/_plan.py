@@ -24,10 +24,10 @@ from dectool.planning import (
     _fitting,
     _notes,
     _plots,
-    _ranges,
     _report,
     _search,
     _summary,
+    _uncertainty,
 )
 from dectool.planning._candidates import Candidate, named
 from dectool.planning._parallel import predict_all
@@ -72,7 +72,9 @@ class Plan:
         self._scenario = scenario
         self._candidates = candidates
         self._predictions = {
-            one.name: dataclasses.replace(one, ties=_ranges.find_ties(scenario, one, predictions))
+            one.name: dataclasses.replace(
+                one, ties=_uncertainty.find_ties(scenario, one, predictions)
+            )
             for one in predictions
         }
         self._skipped = skipped
@@ -153,7 +155,7 @@ class Plan:
             The factor, and the low and high end of its range.
         """
         one = self[key]
-        low, high = _ranges.find_speedups(self._scenario, self._baseline, one)
+        low, high = _uncertainty.find_speedups(self._scenario, self._baseline, one)
         return self._baseline.step_time / one.step_time, low, high
 
     @property
@@ -218,7 +220,7 @@ class Plan:
         Raises:
             ArgumentError: ``train`` ignores the strategy, or returns no losses.
         """
-        from dectool.planning._training import steps_to
+        from dectool.planning._proxy_training import steps_to
 
         _arguments.check_training(train, target, seeds)
         chosen = self._contenders if names is None else self._select(names)

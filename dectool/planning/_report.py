@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from dectool._display._html import format_html_table
 from dectool._utils._text import digits, duration, format_count, format_size, format_table
 from dectool.optim._traits import NOTHING
-from dectool.planning import _sentences
+from dectool.planning import _headline
 from dectool.planning._advice import format_options
 from dectool.planning._convergence import find_published_factor
 from dectool.planning._result import GROUPS, Prediction
@@ -180,12 +180,12 @@ def text(plan: Plan, scenario: Scenario) -> str:
         if finalist.options:
             lines.append(f"    or: dectool run train.py {format_options(scenario, finalist)}")
     return join_parts(
-        [textwrap.fill(_sentences.advise(plan, scenario), WIDTH)],
+        [textwrap.fill(_headline.advise(plan, scenario), WIDTH)],
         [format_title(scenario)],
         *map(format_rows, _tables(plan)),
         lines,
         format_notes(plan.notes),
-        _sentences.instruct(plan, scenario),
+        _headline.instruct(plan, scenario),
     )
 
 

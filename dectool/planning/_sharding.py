@@ -15,8 +15,8 @@ import torch
 
 from dectool.communicator import Communicator, Settings
 from dectool.errors import ContractError, DeadlockError
-from dectool.planning._mirror import is_uniform, one_rail, run_timed
 from dectool.planning._model import Layer, ModelSpec
+from dectool.planning._symmetry import is_uniform, one_rail, run_timed
 from dectool.sim import Fabric
 
 INTERFERENCE = 0.15

@@ -1,10 +1,10 @@
 """Times a candidate by running its strategy on meta tensors in the simulator.
 
-- On a symmetric cluster, one node stands for all (``_mirror``). If the number of nodes is not a
+- On a symmetric cluster, one node stands for all (``_symmetry``). If the number of nodes is not a
   power of two, this is an approximation, which is used only where small collectives are negligible.
 - Compressed all-reduces send between all pairs of nodes at once, which can beat a ring by itself.
   For a fair baseline, the default candidates get the fastest exact collective (``_defaults``).
-- ``_ranges`` are not simulated: exposed time and the busy time of the bottleneck scale with
+- ``_uncertainty`` are not simulated: exposed time and the busy time of the bottleneck scale with
   communication, and the rest with computation.
 - ``_sharding`` times FSDP's collectives, and ``_goodput`` single failures on at most 8 nodes.
 """
@@ -32,15 +32,15 @@ from dectool.optim._params._spans import USUAL, auto_bytes
 from dectool.optim._traits import ASYNCHRONY, NOTHING, OTHER
 from dectool.optim.flops import Work
 from dectool.optim.strategies._from_algorithm import as_strategy
-from dectool.planning import _costs, _goodput, _held, _memory, _ranges
+from dectool.planning import _costs, _goodput, _memory, _strategy_memory, _uncertainty
 from dectool.planning._arithmetic import TrafficPeriod, accepted_optimizer, find_traffic_period
 from dectool.planning._candidates import Candidate, steps_of
-from dectool.planning._mirror import is_uniform, one_per_group, one_rail, run_timed
 from dectool.planning._model import ModelSpec, Source
 from dectool.planning._recipe import Recipe
 from dectool.planning._result import Prediction
 from dectool.planning._sharding import Collectives
 from dectool.planning._step import Step, Update, record_update, step_without_values, time_steps
+from dectool.planning._symmetry import is_uniform, one_per_group, one_rail, run_timed
 from dectool.sim.compute import _ComputeTimes
 from dectool.sim.gpu._gpu import OnGPUs
 from dectool.topology import Schedule
@@ -68,7 +68,7 @@ class _RankSteps(NamedTuple):
     start: float
     end: float
     sent: int
-    held: _held.Held
+    held: _strategy_memory.Held
     stepped: bool
 
 
@@ -89,7 +89,7 @@ class Scenario:
     recipe: Recipe = field(default_factory=Recipe)
     source: Source | None = None
     slowdown: float = 1.0
-    errors: _ranges.Errors = _ranges.MODELED
+    errors: _uncertainty.Errors = _uncertainty.MODELED
     work: float | None = None
     stragglers: Mapping[int, float] = field(default_factory=dict)
     jitter: float | None = None
@@ -220,7 +220,7 @@ class Scenario:
             exposed = step_time - float(busy.mean())
         window = min(rank.start for rank in ranks), max(rank.end for rank in ranks)
         link = links[0] if links else None
-        usage = _held.count_usage(self, candidate, ranks[0].held)
+        usage = _strategy_memory.count_usage(self, candidate, ranks[0].held)
         parts = _memory.count(
             self, usage.resident, usage.temporary, usage.in_flight, stepped=ranks[0].stepped
         )
@@ -255,7 +255,7 @@ class Scenario:
             gpu_hours=duration and duration * self.fabric.size / 3600,
         )
         prediction = dataclasses.replace(
-            prediction, step_range=_ranges.find_range(self, prediction)
+            prediction, step_range=_uncertainty.find_range(self, prediction)
         )
         if self.failures is None or self.bare:
             return prediction
@@ -405,7 +405,7 @@ class Scenario:
                 local, comm, strategy, module, broadcast=False, flops=flops, sync="backward"
             )
 
-            held = _held.Held()
+            held = _strategy_memory.Held()
 
             def train(count: int) -> None:
                 nonlocal held
@@ -418,7 +418,7 @@ class Scenario:
                     is_local = optimizer._strategy._is_local_step(optimizer._replica.k)
                     optimizer.step()
                     if comm.rank == 0 and not (is_local and held.total):
-                        held = max(held, _held.count_held(optimizer))
+                        held = max(held, _strategy_memory.count_held(optimizer))
                     if arithmetic:
                         comm.elapse(arithmetic)
                     issued = began + self._time_host(comm.rank, optimizer._stepper.count_launches())

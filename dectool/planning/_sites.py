@@ -11,7 +11,7 @@ from dectool._utils._checks import check_int
 from dectool._utils._text import duration, format_rate, format_size
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.sim import Fabric, Link
-from dectool.sim._values import prefix_errors
+from dectool.sim._validation import prefix_errors
 
 _LATENCY = 0.025
 """One-way delay between two sites on one continent [s]."""

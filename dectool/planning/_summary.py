@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from dectool._utils._text import duration, format_count
 from dectool.optim._traits import NOTHING
-from dectool.planning import _convergence, _notes, _report, _search, _sentences
+from dectool.planning import _convergence, _headline, _notes, _report, _search
 from dectool.planning._result import Prediction
 
 if TYPE_CHECKING:
@@ -20,11 +20,11 @@ def text(plan: Plan, scenario: Scenario) -> str:
     """Return the summary."""
     shown = _select(plan, scenario)
     return _report.join_parts(
-        [textwrap.fill(_sentences.advise(plan, scenario), _report.WIDTH, break_on_hyphens=False)],
+        [textwrap.fill(_headline.advise(plan, scenario), _report.WIDTH, break_on_hyphens=False)],
         [_report.format_title(scenario), *_report.format_rows(_tabulate(plan, scenario, shown))],
         _report.format_rows(_report.tabulate_ranking(plan)) if plan.ranking else [],
         _report.format_notes(_list_notes(plan, scenario, shown)),
-        _sentences.instruct(plan, scenario),
+        _headline.instruct(plan, scenario),
     )
 
 
@@ -60,7 +60,7 @@ def _cite(scenario: Scenario, prediction: Prediction) -> str:
 def _tabulate(plan: Plan, scenario: Scenario, shown: list[Prediction]) -> _report.Table:
     rows = []
     for prediction in shown:
-        steps = _sentences.count_steps(prediction)
+        steps = _headline.count_steps(prediction)
         cells = {
             "": f"{'*' if prediction is plan.advice else ' '} {prediction.name}",
             "step": duration(prediction.step_time),
@@ -73,7 +73,7 @@ def _tabulate(plan: Plan, scenario: Scenario, shown: list[Prediction]) -> _repor
             cells["whole run"] = duration(steps * prediction.step_time)
             cells["range"] = _report.format_span(*(steps * end for end in prediction.step_range))
         cells["busy"] = f"{prediction.efficiency:.0%}"
-        if (useful := _sentences.get_useful_share(prediction)) is not None:
+        if (useful := _headline.get_useful_share(prediction)) is not None:
             cells["goodput"] = f"{useful:.1%}"
         cells["memory"] = _report.format_memory(prediction)
         cells["published"] = _cite(scenario, prediction)

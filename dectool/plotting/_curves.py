@@ -22,9 +22,9 @@ from dectool._utils._types import Floats
 from dectool.errors import ArgumentError
 from dectool.plotting._axes import as_label, escape_text, label_axes, new_axes
 from dectool.plotting._data import ComparisonData, HistoryData, TrainingData
-from dectool.plotting._key import LegendSection, collect_labels, draw_legend, wrap_label
 from dectool.plotting._labels import distinguish_labels, shorten_labels
-from dectool.plotting._looks import CurveStyles
+from dectool.plotting._legends import LegendSection, collect_labels, draw_legend, wrap_label
+from dectool.plotting._line_styles import CurveStyles
 from dectool.plotting._sweeps import name_settings
 
 if TYPE_CHECKING:

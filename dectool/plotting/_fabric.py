@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from dectool.plotting._axes import new_axes
-from dectool.plotting._looks import COLORS, INK
+from dectool.plotting._line_styles import COLORS, INK
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -16,8 +16,8 @@ from dectool._utils._types import Floats
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.plotting._axes import as_label, new_axes, new_figure
 from dectool.plotting._data import ScheduleData, TopologyData
-from dectool.plotting._looks import COLORS, INK
-from dectool.plotting._places import arrange, complete_positions
+from dectool.plotting._graph_layouts import arrange, complete_positions
+from dectool.plotting._line_styles import COLORS, INK
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -13,7 +13,7 @@ from dectool.errors import ArgumentError
 from dectool.plotting import _curves
 from dectool.plotting._axes import as_label, escape_text, label_axes, new_figure
 from dectool.plotting._labels import name_value, shorten_labels
-from dectool.plotting._looks import CurveStyles
+from dectool.plotting._line_styles import CurveStyles
 from dectool.plotting._sweeps import format_values
 
 if TYPE_CHECKING:

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from dectool.plotting._axes import new_axes
-from dectool.plotting._key import LegendSection, collect_labels, draw_legend
-from dectool.plotting._looks import INK, CurveStyles
+from dectool.plotting._legends import LegendSection, collect_labels, draw_legend
+from dectool.plotting._line_styles import INK, CurveStyles
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -11,9 +11,9 @@ import numpy as np
 from dectool._utils._text import duration
 from dectool.plotting._axes import as_label, label_axes, new_axes
 from dectool.plotting._curves import AVERAGES, _count_styles, normalize_line, space_markers
-from dectool.plotting._key import LegendSection, collect_labels, draw_legend, wrap_label
 from dectool.plotting._labels import shorten_labels
-from dectool.plotting._looks import INK, CurveStyles
+from dectool.plotting._legends import LegendSection, collect_labels, draw_legend, wrap_label
+from dectool.plotting._line_styles import INK, CurveStyles
 from dectool.plotting._sweeps import (
     format_values,
     name_settings,

@@ -6,7 +6,7 @@ from contextlib import AbstractContextManager
 
 from dectool._utils._optional import require
 from dectool.errors import ArgumentError
-from dectool.plotting._looks import COLORS
+from dectool.plotting._line_styles import COLORS
 
 
 def style(width: float = 3.4, height: float | None = None) -> AbstractContextManager[None]:

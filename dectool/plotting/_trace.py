@@ -9,8 +9,8 @@ import numpy as np
 
 from dectool.errors import ArgumentTypeError
 from dectool.plotting._axes import as_label, literal, new_axes
-from dectool.plotting._key import LegendSection, draw_legend
-from dectool.plotting._looks import COLORS, INK
+from dectool.plotting._legends import LegendSection, draw_legend
+from dectool.plotting._line_styles import COLORS, INK
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -22,7 +22,6 @@ from dectool.problems.data._data_file import load_data
 from dectool.problems.data._dataset import Dataset
 from dectool.problems.data._libsvm import load_libsvm
 from dectool.problems.objectives import _modified  # noqa: F401 (fills MODIFIERS)
-from dectool.problems.objectives._among import Among
 from dectool.problems.objectives._averaging import Averaging
 from dectool.problems.objectives._classifier import Classifier
 from dectool.problems.objectives._composite import Composite
@@ -31,6 +30,7 @@ from dectool.problems.objectives._functions import from_functions
 from dectool.problems.objectives._least_squares import LeastSquares
 from dectool.problems.objectives._logistic import LogisticRegression
 from dectool.problems.objectives._quadratic import Quadratic
+from dectool.problems.objectives._rank_subset import Among
 from dectool.problems.objectives._softmax import SoftmaxRegression
 from dectool.problems.torch._network import Network
 

@@ -13,8 +13,8 @@ from dectool._device_arrays._placement import is_device_array
 from dectool._utils._optional import is_tensor, require
 from dectool._utils._warnings import advise
 from dectool.errors import ArgumentError, ArgumentTypeError
+from dectool.problems._hessian_products import backward_twice
 from dectool.problems._overrides import checked_result
-from dectool.problems._products import backward_twice
 
 
 @final

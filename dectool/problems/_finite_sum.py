@@ -11,7 +11,7 @@ from dectool._user_code._caches import follows_data
 from dectool._utils._checks import check_int
 from dectool.errors import ArgumentError
 from dectool.problems._arrays import Rows
-from dectool.problems._calling import Rank, enter
+from dectool.problems._calling_conventions import Rank, enter
 from dectool.problems._clients import refuse_clients
 from dectool.problems._overrides import overrides
 from dectool.problems._problem import Problem

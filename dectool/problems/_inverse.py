@@ -18,7 +18,7 @@ from dectool._device_arrays._placement import rows_on, zeros_on
 from dectool._utils._types import Array, Floats
 from dectool.errors import ArgumentError
 from dectool.problems._arrays import FloatArray, IndexArray, Rows
-from dectool.problems._calling import ProblemCall
+from dectool.problems._calling_conventions import ProblemCall
 from dectool.problems._optimum import TOLERANCE
 from dectool.problems._overrides import grads_of, hessians_of
 

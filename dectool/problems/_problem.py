@@ -30,7 +30,7 @@ from dectool._utils._checks import check_int
 from dectool._utils._origin import is_builtin
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems._arrays import FloatArray, IndexArray, Rows
-from dectool.problems._calling import Rank, enter, enter_point, select
+from dectool.problems._calling_conventions import Rank, enter, enter_point, select
 from dectool.problems._clients import Clients
 from dectool.problems._inverse import newton_inverse, weights_of
 from dectool.problems._optimum import Smooth, Vector, minimize

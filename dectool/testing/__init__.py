@@ -23,7 +23,6 @@ Example:
 
 from dectool.testing import (
     _arrays as _arrays,
-    _chance as _chance,
     _collectives as _collectives,
     _compressed as _compressed,
     _compressed_edges as _compressed_edges,
@@ -34,6 +33,7 @@ from dectool.testing import (
     _missing as _missing,
     _neighborhood as _neighborhood,
     _nodes as _nodes,
+    _randomness as _randomness,
     _requests as _requests,
     _solving as _solving,
     _views as _views,
@@ -41,8 +41,7 @@ from dectool.testing import (
 )
 from dectool.testing._check import ALL, Check
 from dectool.testing._compare import assert_same_bits
-from dectool.testing._runner import SIM, STACKED, BackendRunner, ClusterRunner, Runner
-from dectool.testing._scripts import (
+from dectool.testing._random_programs import (
     Draw,
     Script,
     SeededDraw,
@@ -50,6 +49,7 @@ from dectool.testing._scripts import (
     random_script,
     run_script,
 )
+from dectool.testing._runner import SIM, STACKED, BackendRunner, ClusterRunner, Runner
 
 CHECKS: tuple[Check, ...] = tuple(ALL)
 """All checks; each raises an error unless the runner's backend conforms."""

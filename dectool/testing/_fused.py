@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from dectool import topology
-from dectool.testing import _oracle as oracle
+from dectool.testing import _reference_results as oracle
 from dectool.testing._check import SIZES, check
 from dectool.testing._compare import assert_same_bits
 from dectool.testing._kinds import Kind, available, numpy_kind, torch_kind, values

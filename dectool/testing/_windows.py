@@ -9,7 +9,7 @@ import numpy as np
 
 from dectool import compression, topology
 from dectool.errors import ArgumentError, ArgumentTypeError, ContractError, WindowError
-from dectool.testing import _oracle as oracle
+from dectool.testing import _reference_results as oracle
 from dectool.testing._check import SIZES, check
 from dectool.testing._compare import assert_same_bits, to_numpy
 from dectool.testing._errors import expect

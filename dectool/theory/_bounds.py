@@ -41,7 +41,7 @@ from dectool.theory._bounds_compressed import choco_bounds, lead_bounds
 from dectool.theory._bounds_descent import allreduce_bounds, dgd_bounds, diffusion_bounds
 from dectool.theory._bounds_exact import d2_bounds, extra_bounds, nids_bounds, ssda_bounds
 from dectool.theory._bounds_tracking import tracking_bounds
-from dectool.theory._facts import Facts
+from dectool.theory._constants import Facts
 from dectool.topology import Schedule, Topology, as_schedule
 
 _Maker = Callable[[Facts], Iterator[Bound]]

@@ -10,7 +10,7 @@ import numpy as np
 from dectool._utils._types import Floats
 from dectool.history import History
 from dectool.theory._bound import Assumption, Bound
-from dectool.theory._facts import Facts, first_of, steps_of
+from dectool.theory._constants import Facts, first_of, steps_of
 
 
 def gossip_bounds(f: Facts) -> Iterator[Bound]:

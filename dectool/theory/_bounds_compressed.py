@@ -13,7 +13,7 @@ from dectool.algorithms import LEAD, CHOCOGossip, choco_gamma
 from dectool.compression import Compressor
 from dectool.history import History
 from dectool.theory._bound import Assumption, Bound
-from dectool.theory._facts import Facts, first_of, steps_of
+from dectool.theory._constants import Facts, first_of, steps_of
 
 _KOLOSKOVA = "A. Koloskova, S. Stich & M. Jaggi, ICML 2019"
 _LIU = "X. Liu, Y. Li, R. Wang, J. Tang & M. Yan, ICLR 2021"

@@ -12,7 +12,7 @@ from dectool._utils._types import Floats
 from dectool.errors import ArgumentError
 from dectool.history import History
 from dectool.theory._bound import Bound
-from dectool.theory._facts import Facts, geometric_envelope, steps_of
+from dectool.theory._constants import Facts, geometric_envelope, steps_of
 from dectool.theory._linearize import local_gradients
 
 _YUAN = "K. Yuan, Q. Ling & W. Yin, SIAM J. Optim. 26(3), 2016"

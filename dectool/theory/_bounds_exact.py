@@ -12,7 +12,7 @@ from dectool._utils._types import Floats
 from dectool.algorithms import SSDA
 from dectool.history import History
 from dectool.theory._bound import Assumption, Bound
-from dectool.theory._facts import Facts, steps_of
+from dectool.theory._constants import Facts, steps_of
 from dectool.theory._linearize import local_gradients
 
 _SHI = "W. Shi, Q. Ling, G. Wu & W. Yin, SIAM J. Optim. 25(2), 2015"

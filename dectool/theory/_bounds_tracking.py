@@ -15,7 +15,7 @@ from dectool.algorithms import (
 )
 from dectool.history import History
 from dectool.theory._bound import Bound
-from dectool.theory._facts import Facts, steps_of
+from dectool.theory._constants import Facts, steps_of
 from dectool.theory._linearize import local_gradients
 
 _QU = "G. Qu & N. Li, IEEE Trans. Control of Network Systems 5(3), 2018"

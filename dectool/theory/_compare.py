@@ -15,13 +15,13 @@ from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.history import History
 from dectool.theory._bound import check_run
 from dectool.theory._evidence import Check, Verdict, mark
-from dectool.theory._floor import check_floor
 from dectool.theory._linearize import noise_of
 from dectool.theory._noise import build_noisy_map
+from dectool.theory._noise_floor import check_floor
 from dectool.theory._predict import COLUMNS, Prediction
 from dectool.theory._records import ExpectedRecords
 from dectool.theory._recursion import Recursion
-from dectool.theory._windows import Windows
+from dectool.theory._window_checks import Windows
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -112,7 +112,7 @@ class Agreement:
         """
         if y not in COLUMNS:
             raise ArgumentError(f"{y!r} is not predicted; expected one of {', '.join(COLUMNS)}")
-        from dectool.plotting._key import collect_labels, draw_legend
+        from dectool.plotting._legends import collect_labels, draw_legend
 
         axes = self.history.plot(y, ax=ax, **line)
         with np.errstate(all="ignore"):

@@ -14,13 +14,13 @@ from dectool._utils._types import Floats
 from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError
 from dectool.problems import Problem
+from dectool.theory._affine_map import ProbedMap, probe_algorithm
+from dectool.theory._diagonal_blocks import LONG
 from dectool.theory._iteration import Iteration
 from dectool.theory._newton import find_affine_limit
 from dectool.theory._operator import Operator, matrix_fits
 from dectool.theory._period_map import WARM
-from dectool.theory._probe import ProbedMap, probe_algorithm
 from dectool.theory._setting import find_optimum, resolve_setting
-from dectool.theory._split import LONG
 from dectool.topology import Schedule, Topology
 from dectool.topology.spectra._conserved import nonconserved_basis
 

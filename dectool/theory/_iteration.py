@@ -22,20 +22,21 @@ from dectool._utils._types import Floats, Ints
 from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError
 from dectool.problems import Problem
-from dectool.theory._operator import Operator, matrix_fits
-from dectool.theory._probe import ProbedMap, probe_algorithm
-from dectool.theory._setting import At, resolve_setting
-from dectool.theory._slow_modes import check_graphs, check_matrix
-from dectool.theory._split import (
+from dectool.theory._affine_map import ProbedMap, probe_algorithm
+from dectool.theory._diagonal_blocks import (
     LONG,
     BasisChange,
     diagonal_blocks,
     split_fields,
     warn_if_slow,
 )
+from dectool.theory._operator import Operator, matrix_fits
+from dectool.theory._setting import At, resolve_setting
+from dectool.theory._slow_modes import check_graphs, check_matrix
 from dectool.theory.random_graphs._distribution import predict_on
 from dectool.topology import Schedule, Topology
-from dectool.topology.spectra._certainty import (
+from dectool.topology.spectra._conserved import CONSERVED, count_near_zero, nonconserved_basis
+from dectool.topology.spectra._rounding_error import (
     EPS,
     Spectrum,
     compute_spectrum,
@@ -43,7 +44,6 @@ from dectool.topology.spectra._certainty import (
     refuse_uncertain,
     split_and_scale,
 )
-from dectool.topology.spectra._conserved import CONSERVED, count_near_zero, nonconserved_basis
 
 _Complex = np.ndarray[Any, np.dtype[np.complex128]]
 

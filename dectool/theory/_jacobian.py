@@ -11,10 +11,10 @@ import numpy as np
 
 from dectool._utils._types import Floats
 from dectool.errors import DectoolError
+from dectool.theory._diagonal_blocks import BasisChange
 from dectool.theory._operator import Matrix, Operator, check_matrix_fits
 from dectool.theory._period_map import PeriodMap
-from dectool.theory._split import BasisChange
-from dectool.topology.spectra._certainty import EPS
+from dectool.topology.spectra._rounding_error import EPS
 
 _SPACINGS = 10.0 ** np.arange(-10, -1)
 """Spacings of the differences, relative to the size of the state."""

@@ -19,7 +19,7 @@ from dectool._display._progress import progress_bar, refresh_progress
 from dectool._utils._types import Floats
 from dectool.theory._operator import Operator
 from dectool.topology.spectra._arnoldi import POWERS, VECTORS, count_vectors
-from dectool.topology.spectra._certainty import EPS
+from dectool.topology.spectra._rounding_error import EPS
 
 _ROUNDS = 16
 

@@ -15,12 +15,12 @@ from dectool.algorithms import Algorithm
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError
 from dectool.problems import Problem
+from dectool.theory._affine_map import ProbedMap, probe_algorithm
 from dectool.theory._arguments import as_floats
+from dectool.theory._diagonal_blocks import warn_if_slow
 from dectool.theory._iteration import Iteration
 from dectool.theory._linearize import noise_of
 from dectool.theory._period_map import PeriodMap
-from dectool.theory._probe import ProbedMap, probe_algorithm
-from dectool.theory._split import warn_if_slow
 from dectool.theory.random_graphs._analysis import RandomGraphs
 from dectool.theory.random_graphs._distribution import predict_on
 from dectool.topology import Schedule, Topology

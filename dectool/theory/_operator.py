@@ -16,7 +16,7 @@ import numpy as np
 from dectool._utils._memory import ALWAYS_FITS, memory_limit
 from dectool._utils._types import Floats
 from dectool.problems._memory import check_memory
-from dectool.theory._split import EIGENVALUE_SECONDS, BasisChange
+from dectool.theory._diagonal_blocks import EIGENVALUE_SECONDS, BasisChange
 from dectool.topology.spectra._arnoldi import RateEstimate, estimate_rate
 
 _BUILD_SECONDS = 4e-7

@@ -29,10 +29,10 @@ from dectool.problems import Problem
 from dectool.problems._memory import check_memory
 from dectool.problems._oracle import Batch, Oracle
 from dectool.theory._arguments import is_floats
-from dectool.theory._coin import Coin, create_step_error
-from dectool.theory._split import split_fields
+from dectool.theory._diagonal_blocks import split_fields
+from dectool.theory._scaling import find_units
+from dectool.theory._shared_coin import Coin, create_step_error
 from dectool.theory._stepper import Stepper, flatten_state
-from dectool.theory._units import find_units
 from dectool.topology import Schedule, Topology
 from dectool.topology.schedules._links import find_links
 

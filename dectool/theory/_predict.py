@@ -16,12 +16,12 @@ from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError
 from dectool.metrics import measure
 from dectool.problems import Problem
+from dectool.theory._affine_map import ProbedMap, probe_algorithm
+from dectool.theory._diagonal_blocks import LONG
 from dectool.theory._fixed_point import FixedPoint, solve_fixed_point
 from dectool.theory._iteration import Iteration
 from dectool.theory._linearize import is_quadratic
-from dectool.theory._probe import ProbedMap, probe_algorithm
 from dectool.theory._setting import At, resolve_setting
-from dectool.theory._split import LONG
 from dectool.topology import Schedule, Topology, as_schedule
 
 COLUMNS = ("distance", "consensus_error", "gap")

@@ -15,8 +15,8 @@ from scipy import sparse
 
 from dectool.errors import TopologyError
 from dectool.topology import Topology
-from dectool.topology.spectra._certainty import label_blocks
 from dectool.topology.spectra._conserved import nonconserved_basis
+from dectool.topology.spectra._rounding_error import label_blocks
 from dectool.topology.spectra._spectrum import DENSE_RESCUE
 
 _SLOW = 1e-9

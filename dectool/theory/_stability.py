@@ -16,16 +16,16 @@ from dectool._utils._origin import is_builtin
 from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError
 from dectool.problems import Problem, Quadratic
-from dectool.problems.objectives._absent import NoProblem
+from dectool.problems.objectives._no_problem import NoProblem
+from dectool.theory._affine_map import probe_algorithm
 from dectool.theory._arguments import check_algorithm, replace_fields
+from dectool.theory._diagonal_blocks import EIGENVALUE_SECONDS, LONG, common_eigenvectors
+from dectool.theory._equilibrium import NoRateError
 from dectool.theory._iteration import ComputeSpectrum, Iteration, search_rates
 from dectool.theory._linearize import as_quadratic
 from dectool.theory._operator import Operator, matrix_fits
-from dectool.theory._probe import probe_algorithm
-from dectool.theory._rest import NoRateError
 from dectool.theory._search import find_edge, scale_by
 from dectool.theory._setting import resolve_setting
-from dectool.theory._split import EIGENVALUE_SECONDS, LONG, common_eigenvectors
 from dectool.theory.random_graphs._analysis import RandomGraphs
 from dectool.theory.random_graphs._distribution import predict_on
 from dectool.topology import Schedule, Topology

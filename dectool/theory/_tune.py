@@ -25,13 +25,13 @@ from dectool.theory._arguments import check_algorithm, check_fields, check_probl
 from dectool.theory._iteration import ComputeSpectrum, Iteration, iteration, search_rates
 from dectool.theory._linearize import as_quadratic, is_quadratic
 from dectool.theory._search import find_edge, minimize, scale_by
-from dectool.theory._trial import remove_noise, run_trial
+from dectool.theory._trial_run import remove_noise, run_trial
 from dectool.theory.proofs._block_analysis import BlockAnalysis
 from dectool.theory.proofs._certify import Analysis, list_analyses, prove
 from dectool.theory.proofs._problem_class import ProblemClass, define_class
 from dectool.theory.proofs._proof import Proof
 from dectool.theory.proofs._symbols import Refusal
-from dectool.theory.proofs.sublinear._largest import find_largest
+from dectool.theory.proofs.sublinear._largest_step import find_largest
 from dectool.topology import Schedule, Topology, as_schedule
 
 Values = dict[str, Any]

@@ -63,7 +63,7 @@ from dectool.topology.schedules._random_steps import (
 )
 from dectool.topology.schedules._sequences import b_connected, laplacian_sequence
 from dectool.topology.schedules._two_level import inner_outer_exponential, inner_outer_ring
-from dectool.topology.spectra._effective import effective_number_of_neighbors
+from dectool.topology.spectra._effective_neighbors import effective_number_of_neighbors
 from dectool.topology.spectra._finite_time import finite_time_length
 from dectool.topology.spectra._mean_square import expected_contraction, mean_square_rate
 from dectool.topology.spectra._quantities import (

@@ -2,7 +2,7 @@
 
 ``Fabric`` and ``Link`` describe the hardware; ``_wiring`` and ``_graph`` turn that into directed
 links and routes; ``_traffic`` moves the messages of a run at the rates that ``_sharing`` solves.
-``_collective`` predicts collectives from measurements, and ``_meetings`` runs them.
+``_collective`` predicts collectives from measurements, and ``_collective_calls`` runs them.
 """
 
 from dectool.sim.fabric._collective import CollectiveTimes

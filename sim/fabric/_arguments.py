@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from dectool.errors import ArgumentError, ArgumentTypeError
-from dectool.sim import _values as values
+from dectool.sim import _validation as values
 from dectool.sim.fabric import _calibration, _collective, _sites
 from dectool.sim.fabric._graph import Graph
 from dectool.sim.fabric._link import as_link

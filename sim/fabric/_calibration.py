@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from dectool._utils._text import listing
 from dectool.errors import ArgumentTypeError
-from dectool.sim import _values as values
+from dectool.sim import _validation as values
 from dectool.sim.fabric._collective import OPERATIONS, basis, check_collectives
 from dectool.sim.fabric._sites import site_of_nodes
 from dectool.sim.network import Codec

@@ -15,7 +15,7 @@ from typing import Any, final
 from dectool._utils._text import nearest
 from dectool.communicator.operations._rounds import SMALL
 from dectool.errors import ArgumentError, ArgumentTypeError
-from dectool.sim import _values as values
+from dectool.sim import _validation as values
 from dectool.sim.fabric._link import Link, Table, from_zero
 
 OPERATIONS = {"allreduce": 2, "allgather": 1, "reduce_scatter": 1, "alltoall": 1}

@@ -16,7 +16,7 @@ from dectool._display._html import display, panel, picture_of, table_of
 from dectool._io._paths import expand_home
 from dectool._utils._fields import OPTIONAL
 from dectool.errors import ArgumentError, ArgumentTypeError
-from dectool.sim import _values as values
+from dectool.sim import _validation as values
 from dectool.sim.fabric import _calibration, _collective, _file, _presets, _sites
 from dectool.sim.fabric._arguments import PER_NODE, check_arguments, leaves_size_open
 from dectool.sim.fabric._collective import CollectiveTimes

@@ -15,9 +15,9 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 from dectool._io._atomic import write_text
-from dectool._io._source import Source
+from dectool._io._input_files import Source
 from dectool.errors import ArgumentError
-from dectool.sim import _values as values
+from dectool.sim import _validation as values
 from dectool.sim.fabric._collective import CollectiveTimes
 from dectool.sim.fabric._graph import Graph
 from dectool.sim.fabric._link import KEYS, Link, as_link

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, final
 import numpy as np
 
 from dectool.errors import ArgumentError, ArgumentTypeError
-from dectool.sim import _values as values
+from dectool.sim import _validation as values
 from dectool.sim.fabric._link import KEYS, Link, as_link
 from dectool.sim.fabric._wiring import Path, Wiring
 

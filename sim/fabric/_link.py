@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any, final
 
 from dectool.errors import ArgumentError, ArgumentTypeError
-from dectool.sim import _values as values
+from dectool.sim import _validation as values
 
 KEYS = ("bandwidth", "latency", "efficiency", "flow_bandwidth", "times", "error", "source")
 _NOTES = ("error", "source")

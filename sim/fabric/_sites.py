@@ -8,7 +8,7 @@ from typing import Any
 
 from dectool._utils._text import nearest
 from dectool.errors import ArgumentError, ArgumentTypeError
-from dectool.sim import _values as values
+from dectool.sim import _validation as values
 from dectool.sim.fabric._graph import both_ways
 from dectool.sim.fabric._link import KEYS, Link, as_link
 from dectool.sim.fabric._wiring import even_split

@@ -21,14 +21,14 @@ from typing import Any, final
 
 from dectool._utils._text import listing
 from dectool.communicator import Channel, Message, Pending
-from dectool.communicator._report import ANY_RANK
+from dectool.communicator._wait_report import ANY_RANK
 from dectool.communicator.operations import Missing
 from dectool.communicator.operations._membership import Reliable
 from dectool.errors import MessageLostError
 from dectool.fault_report import FaultReport
 from dectool.sim._mailbox import MISSING, Key, Receipt
 from dectool.sim._task import Task
-from dectool.sim.faults._mortal import REVOKED, MortalEngine
+from dectool.sim.faults._crashes import REVOKED, MortalEngine
 from dectool.sim.faults._plan import Loss
 
 

@@ -13,7 +13,7 @@ from dectool._gpu_work import ATTENTION, Operator
 from dectool._utils import _units as units
 from dectool.compression._compressor import find_kernel_info
 from dectool.errors import ArgumentError, ArgumentTypeError
-from dectool.sim import _values as values
+from dectool.sim import _validation as values
 from dectool.sim.compute import ComputeModel, Times
 from dectool.sim.gpu import _presets
 

@@ -21,7 +21,7 @@ from dectool.sim.stacked._clocks import MessageEdges
 
 if TYPE_CHECKING:
     from dectool.communicator.compressed._coded import Coded
-    from dectool.sim.stacked._by_rows import ByRows
+    from dectool.sim.stacked._operations import ByRows
     from dectool.sim.stacked._plan import StackedPlan
 
 _UNCHANGED = UNCHANGED | {

@@ -22,11 +22,11 @@ from dectool.communicator.operations._coded_collectives import (
 from dectool.communicator.operations._types import Shard
 from dectool.sim._random import StackedGenerator
 from dectool.sim.stacked._clocks import MessageEdges, connect_all_pairs
-from dectool.sim.stacked._done import repeat_for_ranks, take
+from dectool.sim.stacked._requests import repeat_for_ranks, take
 
 if TYPE_CHECKING:
     from dectool.compression import Compressor
-    from dectool.sim.stacked._by_rows import ByRows
+    from dectool.sim.stacked._operations import ByRows
 
 
 def allreduce(

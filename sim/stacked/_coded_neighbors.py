@@ -18,11 +18,11 @@ from dectool.communicator.arrays._packing import (
 from dectool.communicator.compressed._coded import Coded
 from dectool.communicator.compressed._encode import check_compressor, encode_rows
 from dectool.communicator.operations import Started
-from dectool.sim.stacked._done import Done, take
+from dectool.sim.stacked._requests import Done, take
 
 if TYPE_CHECKING:
     from dectool.compression import Compressor, Payload
-    from dectool.sim.stacked._by_rows import ByRows
+    from dectool.sim.stacked._operations import ByRows
     from dectool.sim.stacked._plan import StackedPlan
 
 

@@ -9,27 +9,27 @@ import numpy as np
 import scipy.sparse as sp
 
 from dectool.communicator.arrays._arrays import Buffer, Phantom, columns
-from dectool.communicator.arrays._layout import Layout, share_layout
-from dectool.communicator.arrays._packing import join, row_bytes
-from dectool.communicator.arrays._wide import (
+from dectool.communicator.arrays._half_precision import (
     narrow_buffers,
     sum_dtypes,
     wide_vectors,
     widen_buffers,
 )
+from dectool.communicator.arrays._layout import Layout, share_layout
+from dectool.communicator.arrays._packing import join, row_bytes
 from dectool.communicator.compressed._encode import encode
 from dectool.communicator.operations._coded_collectives import block_bytes
 from dectool.communicator.operations._hierarchical import HIERARCHICAL, Coding
 from dectool.communicator.operations._rounds import blocks
 from dectool.sim._random import StackedGenerator
 from dectool.sim.stacked._clocks import MessageEdges, connect_all_pairs
-from dectool.sim.stacked._done import take
 from dectool.sim.stacked._on_device import multiply
 from dectool.sim.stacked._plan import StackedPlan
+from dectool.sim.stacked._requests import take
 from dectool.topology import Topology
 
 if TYPE_CHECKING:
-    from dectool.sim.stacked._by_rows import ByRows
+    from dectool.sim.stacked._operations import ByRows
 
 
 def average_nodes(

@@ -16,10 +16,10 @@ import numpy as np
 from dectool.communicator.altered._operations import UNCHANGED
 from dectool.communicator.arrays._packing import Buffer, Layout, row_bytes
 from dectool.communicator.operations import Operations, Started
-from dectool.sim.faults._account import Account
+from dectool.sim.faults._counters import Account
 from dectool.sim.faults._plan import LOST_AT_RANDOM, FaultPlan, draw_loss
-from dectool.sim.stacked._by_rows import ByRows, average_rows, done
 from dectool.sim.stacked._clocks import MessageEdges
+from dectool.sim.stacked._operations import ByRows, average_rows, done
 from dectool.sim.stacked._plan import StackedPlan
 
 if TYPE_CHECKING:

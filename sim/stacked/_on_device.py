@@ -16,7 +16,7 @@ from dectool._device_arrays._placement import is_device_array
 from dectool._kernels import sparse_product
 from dectool._utils._types import Array
 from dectool.communicator.arrays._arrays import Buffer, Phantom
-from dectool.sim.stacked._done import repeat_for_ranks
+from dectool.sim.stacked._requests import repeat_for_ranks
 
 _REDUCTIONS: dict[str, Callable[..., Any]] = {
     "mean": np.mean,

@@ -7,7 +7,7 @@ import pytest
 
 import dectool
 from dectool import algorithms, compression, problems, topology
-from dectool.algorithms._two_phases import first_errors, mean_with_feedback
+from dectool.algorithms._compressed_mean import first_errors, mean_with_feedback
 
 RING = topology.ring(8)
 PROBLEM = problems.Quadratic.random(8, 24, kappa=4.0, heterogeneity=1.0, seed=0)

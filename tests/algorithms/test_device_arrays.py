@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from dectool._device_arrays import _indexing, _mirrors
+from dectool._device_arrays import _host_views, _indexing
 from dectool._device_arrays._device import ArrayDevice
 from tests.algorithms.numpy_oracle import check_source, write_generated, write_single
 from tests.vectorizer import idioms
@@ -100,11 +100,11 @@ def test_a_cached_operand_follows_its_contents(device):
 def test_a_mirror_ends_with_its_last_view(device):
     x = device.upload(np.zeros(3))
     tail = np.asarray(x)[1:]
-    assert x.read().untyped_storage() in _mirrors._mirrors
+    assert x.read().untyped_storage() in _host_views._mirrors
     tail += 1
     del tail
     assert x.sum() == 2
-    assert x.read().untyped_storage() not in _mirrors._mirrors
+    assert x.read().untyped_storage() not in _host_views._mirrors
 
 
 def test_repeated_positions_get_one_value():

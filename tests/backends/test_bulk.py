@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 from hypothesis import given, settings, strategies as st
 
-from dectool._kernels._room import clear_message_cache
+from dectool._kernels._buffer_pool import clear_message_cache
 from dectool.backends.bulk._connection import Address, AuthenticationError, dial
 from dectool.backends.bulk._credentials import Credentials
 from dectool.backends.bulk._frames import COUNT, FRAME, HEADER, parse_header

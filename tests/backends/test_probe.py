@@ -6,7 +6,7 @@ from collections import deque
 
 import pytest
 
-from dectool.backends._jobs._probe import DeadlockProbe, IdleState
+from dectool.backends._jobs._deadlock_probe import DeadlockProbe, IdleState
 
 pytestmark = pytest.mark.slow
 

@@ -111,7 +111,7 @@ def test_backends_override_operations_and_nothing_else() -> None:
     from dectool.backends.bulk._operations import StreamingOperations
     from dectool.backends.mpi.operations import _operations as mpi
     from dectool.communicator.operations._membership import Membership
-    from dectool.sim.stacked._by_rows import ByRows
+    from dectool.sim.stacked._operations import ByRows
 
     assert {mpi.MPIOperations, ByRows, LoggingOperations} <= set(subclasses(Operations))
     contract = {name for name in vars(Operations) if not name.startswith("_")}

@@ -10,7 +10,7 @@ import gc, os, sys
 from functools import partial
 from dectool._utils._processes import pause_collection
 from dectool.backends._jobs._forkserver import serve
-from dectool.backends._jobs._template import keep_template
+from dectool.backends._jobs._process_template import keep_template
 from dectool.backends._jobs._workers import call_in_new_process
 
 def look():

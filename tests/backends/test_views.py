@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import dectool
-from dectool.backends._jobs._pack import dumps
+from dectool.backends._jobs._pickling import dumps
 
 
 def freeze(x):

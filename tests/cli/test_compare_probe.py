@@ -6,7 +6,7 @@ import sys
 import pytest
 from typer.testing import CliRunner
 
-from dectool.cli import _probe
+from dectool.cli import _script_probe
 from dectool.cli._app import app
 from tests.integrations.launch import call, written
 
@@ -87,7 +87,7 @@ def test_a_named_study_states_its_cost_and_keeps_nothing_of_the_probe(project):
 
 @pytest.mark.nightly
 def test_a_slow_first_step_is_reported_but_ends_no_study(monkeypatch):
-    monkeypatch.setattr(_probe, "QUICK", _probe.QUICK._replace(seconds=0.0))
+    monkeypatch.setattr(_script_probe, "QUICK", _script_probe.QUICK._replace(seconds=0.0))
     result = CliRunner().invoke(app, f"{COMPARE} -n 2 --compute constant:1s --json")
     assert "in the first step" in result.stderr
     assert "a run like its first 3 steps" in json.loads(result.stdout)["verdict"]

@@ -12,7 +12,7 @@ import pytest
 
 import dectool
 from dectool import sim
-from dectool._runtime import _named
+from dectool._runtime import _file_objects
 from dectool.errors import AdviceWarning, ArgumentError, ArgumentTypeError, DataError
 from tests.integrations.launch import DECTOOL, call
 
@@ -87,8 +87,8 @@ def project(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", sys.path[:])
     monkeypatch.setattr(sys, "dont_write_bytecode", False)
-    monkeypatch.setattr(_named, "_loaded", {})
-    monkeypatch.setattr(_named, "_siblings", {})
+    monkeypatch.setattr(_file_objects, "_loaded", {})
+    monkeypatch.setattr(_file_objects, "_siblings", {})
     Path("method.py").write_text(METHOD)
     Path("own_scale.py").write_text("FACTOR = 1\n")
     Path("train.py").write_text(SCRIPT)
@@ -280,7 +280,7 @@ def test_opening_a_stored_result_runs_no_file_that_it_names(cli):
         optim.save("checkpoint", optimizer)
 
     dectool.run(save, 2, args=[parse(DESCENT)[0]])
-    _named._loaded.clear()
+    _file_objects._loaded.clear()
     sys.modules.pop("own_scale")
     Path("imports").unlink()
 

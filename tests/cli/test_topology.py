@@ -9,8 +9,8 @@ import pytest
 from matplotlib.figure import Figure
 
 from dectool import sim, theory, topology
-from dectool.cli import _measures, _output, _topology_picture as picture
-from dectool.cli._measures import measure
+from dectool.cli import _output, _topology_metrics, _topology_picture as picture
+from dectool.cli._topology_metrics import measure
 from dectool.errors import ArgumentError
 from tests.theory.long_chains import hidden
 
@@ -65,9 +65,9 @@ def test_rounds_of_schedules(name, accuracy):
 def test_many_ranks_are_measured_as_few(monkeypatch):
     schedules = SCHEDULES["one peer 12"], SCHEDULES["alternating"]
     expected = [measure(schedule, 1).rounds for schedule in schedules]
-    monkeypatch.setattr(_measures, "DENSE", 4)
+    monkeypatch.setattr(_topology_metrics, "DENSE", 4)
     assert [measure(schedule, 1).rounds for schedule in schedules] == expected
-    monkeypatch.setattr(_measures, "_MOST_ROUNDS", 64)
+    monkeypatch.setattr(_topology_metrics, "_MOST_ROUNDS", 64)
     beyond = measure(topology.alternating_ring(16), 1).rounds
     assert beyond == pytest.approx(expected[1], rel=0.03)
 
@@ -107,7 +107,7 @@ def test_many_random_ranks_have_a_bound(monkeypatch, cli):
     def too_many(schedule):
         raise ArgumentError("unexpected extra value")
 
-    monkeypatch.setattr(_measures, "mean_square_rate", too_many)
+    monkeypatch.setattr(_topology_metrics, "mean_square_rate", too_many)
     row = measure(pairs, 10)
     # The second eigenvalue of the mean matrix of a random pair.
     assert row.rho == pytest.approx(math.sqrt(1 - (1 - math.cos(math.pi / 4)) / 8))
@@ -146,7 +146,7 @@ def test_a_sample_of_equal_steps_is_exact(monkeypatch):
     row, exact = measure(schedule, 1), measure(ring, 1)
     assert row.rounds == exact.rounds
     assert row.rho == pytest.approx(exact.rho, rel=2e-4)
-    monkeypatch.setattr(_measures, "_MOST_ROUNDS", 100)
+    monkeypatch.setattr(_topology_metrics, "_MOST_ROUNDS", 100)
     assert measure(schedule, 1).rounds == pytest.approx(math.log(1e-6) / math.log(ring.rho))
 
 

@@ -114,8 +114,8 @@ def test_drawing_for_many_ranks_does_not_depend_on_the_tiles(monkeypatch):
     c = compression.QSGD(4)
     x = np.random.default_rng(5).normal(size=(3, 1000)).astype(np.float32)
     want = c.compress(x, StackedGenerator(7, 3, "c")).to_bytes()
-    monkeypatch.setattr("dectool.compression._draw.TILE", 64)
-    monkeypatch.setattr("dectool.compression._draw._TOGETHER", 300)
+    monkeypatch.setattr("dectool.compression._random_source.TILE", 64)
+    monkeypatch.setattr("dectool.compression._random_source._TOGETHER", 300)
     assert c.compress(x, StackedGenerator(7, 3, "c")).to_bytes() == want
 
 

@@ -14,7 +14,7 @@ from dectool import sim
 from dectool._kernels import _weighted_sum
 from dectool.communicator.arrays import _packing as _message
 from dectool.communicator.operations import _collectives
-from dectool.sim.stacked import _by_rows, _on_device, _plan
+from dectool.sim.stacked import _on_device, _operations, _plan
 from dectool.sim.stacked._clocks import Clocks
 from dectool.testing import (
     CHECKS,
@@ -103,7 +103,7 @@ def with_factors_forgotten(original: Any) -> Any:
 STACKED_MUTATIONS = {
     "order of summation": replace(_on_device, "sparse_product", reversed_rows),
     "edges in another order": replace(_plan.StackedPlan, "mix", shifted_edges),
-    "factors forgotten": replace(_by_rows, "given_plan", with_factors_forgotten),
+    "factors forgotten": replace(_operations, "given_plan", with_factors_forgotten),
 }
 
 
@@ -173,10 +173,10 @@ def last_round_unfinished(original: Any) -> Any:
 
 
 COSTS = {
-    "bytes": replace(_by_rows, "row_bytes", a_byte_more),
+    "bytes": replace(_operations, "row_bytes", a_byte_more),
     "messages": replace(Clocks, "exchange", one_message_less),
     "port": replace(Clocks, "_send", port_forgotten),
-    "background": replace(_by_rows.ByRows, "background", last_round_unfinished),
+    "background": replace(_operations.ByRows, "background", last_round_unfinished),
 }
 
 

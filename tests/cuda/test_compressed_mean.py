@@ -10,10 +10,10 @@ import torch
 
 import dectool
 from dectool import compression, optim
-from dectool.backends.devices import _module
+from dectool.backends.devices import _kernel_module
 from dectool.errors import BackendError
 from dectool.optim._params import _spans
-from dectool.optim._params._pieces import PIECE
+from dectool.optim._params._chunks import PIECE
 from dectool.optim._pipeline import _stages
 from tests.cuda.checks import checked, natively
 from tests.integrations.hook_checks import CHECKS, run_check
@@ -234,7 +234,7 @@ def test_a_rank_without_nvrtc_uses_operators_and_the_host(cluster, request):
 
     def without_nvrtc(comm, where):
         with mock.patch.object(
-            _module, "load_module", side_effect=BackendError("no NVRTC")
+            _kernel_module, "load_module", side_effect=BackendError("no NVRTC")
         ) as load:
             return program(comm, where), load.call_count
 

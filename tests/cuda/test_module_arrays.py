@@ -10,7 +10,7 @@ import pytest
 
 from dectool._user_code._variables import digest_roots
 from dectool._user_code.hashing._digest import Digest
-from dectool.backends._jobs._changes import Imports
+from dectool.backends._jobs._changed_variables import Imports
 from dectool.errors import ArgumentTypeError
 
 pytestmark = [pytest.mark.cuda_build, pytest.mark.nightly]

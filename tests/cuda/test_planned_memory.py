@@ -86,7 +86,7 @@ def measure(comm, store, strategy):
         patch.setenv("DECTOOL_DETERMINISTIC", "0")
         # Buckets and transfers of offloaded state are small parts of a model that needs sharding.
         patch.setattr("dectool.optim._params._spans.SMALLEST", 1 << 15)
-        patch.setattr("dectool.optim._params._pieces._TRANSFER", 1 << 13)
+        patch.setattr("dectool.optim._params._chunks._TRANSFER", 1 << 13)
         dist.init_process_group("nccl", store, world_size=comm.size, rank=comm.rank)
         try:
             mesh = dist.init_device_mesh("cuda", (2, 2), mesh_dim_names=("worker", "shard"))

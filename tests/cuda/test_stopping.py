@@ -12,7 +12,7 @@ import torch
 import dectool
 from dectool import algorithms, optim, problems
 from dectool.backends.mpi.messages import _stop_agreement
-from dectool.backends.mpi.operations._ledger import mismatches
+from dectool.backends.mpi.operations._transfer_checks import mismatches
 from dectool.communicator import _stop
 from dectool.errors import BackendError
 from dectool.testing.strategies import builtin_cases

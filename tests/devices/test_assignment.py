@@ -15,8 +15,8 @@ from types import SimpleNamespace
 import pytest
 
 from dectool.backends._hosts import Host
-from dectool.backends._jobs import _pack
-from dectool.backends.devices import _choice, _driver, _nccl, _nccl_settings
+from dectool.backends._jobs import _pickling
+from dectool.backends.devices import _driver, _nccl, _nccl_settings, _selection
 from dectool.backends.devices._device import DeviceInfo
 from dectool.backends.devices._links import check_spread, transports
 from dectool.backends.mpi.job import _command
@@ -124,13 +124,13 @@ def test_the_driver_tells_whether_cuda_is_initialized(tmp_path, monkeypatch):
 def test_nccl_gets_defaults_that_the_user_can_override(monkeypatch, tmp_path):
     environment = {"DECTOOL_DEVICE": "checking", "HOME": str(tmp_path)}
     monkeypatch.setattr(os, "environ", environment)
-    _choice.assign_gpu(0)
+    _selection.assign_gpu(0)
     assert environment.get("NCCL_NCHANNELS_PER_NET_PEER") == "4"
     assert environment["NCCL_LAUNCH_ORDER_IMPLICIT"] == "1"
     assert sum(name.startswith("NCCL_") for name in environment) == 2
     assert [_nccl_settings.orders_launches(one) for one in (22501, 22602)] == [False, True]
     environment["NCCL_LAUNCH_ORDER_IMPLICIT"] = "0"
-    _choice.assign_gpu(0)
+    _selection.assign_gpu(0)
     assert not _nccl_settings.orders_launches(22602)
 
 
@@ -142,12 +142,12 @@ def test_a_default_that_nccl_may_have_missed_is_not_trusted(monkeypatch, tmp_pat
 
 
 def test_an_elastic_worker_under_mpiexec_gets_its_gpu_and_the_defaults(monkeypatch, tmp_path):
-    from dectool.backends.elastic._launched import _read_rank
+    from dectool.backends.elastic._external_launcher import _read_rank
 
     environment = {"PMI_RANK": "5", "PMI_SIZE": "8", "MPI_LOCALRANKID": "1", "HOME": str(tmp_path)}
     monkeypatch.setattr(os, "environ", environment | {"DECTOOL_DEVICE": "checking"})
     assert (_read_rank(), os.environ["LOCAL_RANK"]) == ((5, 8), "1")
-    _choice.select_gpu(1)
+    _selection.select_gpu(1)
     assert _nccl_settings.orders_launches(23000)
 
 
@@ -200,7 +200,9 @@ def test_open_mpi_exports_by_name_all_variables_but_those_of_a_host(monkeypatch,
 
 def test_ranks_with_gpus_unpickle_only_the_values_that_they_read(monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
-    values = _pack.values_on_demand([pickle.dumps([1]), b"another rank's tensor", pickle.dumps(3)])
+    values = _pickling.values_on_demand(
+        [pickle.dumps([1]), b"another rank's tensor", pickle.dumps(3)]
+    )
     assert values[0] is values[0]
     assert (len(values), values[-1], values[::2]) == (3, 3, [[1], 3])
     with pytest.raises(BackendError, match="rank 1 cannot be unpickled"):

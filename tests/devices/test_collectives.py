@@ -11,7 +11,7 @@ import torch
 
 import dectool
 from dectool import algorithms, compression, optim, topology
-from dectool.backends.mpi.operations import _ledger
+from dectool.backends.mpi.operations import _transfer_checks
 from dectool.communicator.operations import _rounds
 from dectool.errors import BackendError, ContractError, UnsupportedOperation
 from dectool.optim._pipeline import _codecs
@@ -200,8 +200,8 @@ def test_the_order_between_communicators_is_checked(devices):
     def as_one_group(comm, debug):
         """Leave the check to the mock, or to the debug mode."""
         with pytest.MonkeyPatch.context() as patch:
-            identify = _ledger._identify
-            patch.setattr(_ledger, "_identify", lambda context: (identify(context)[0], ()))
+            identify = _transfer_checks._identify
+            patch.setattr(_transfer_checks, "_identify", lambda context: (identify(context)[0], ()))
             patch.setenv("DECTOOL_DEBUG", debug)
             in_opposite_orders(comm)
 

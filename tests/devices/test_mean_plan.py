@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from dectool import compression
-from dectool.backends.devices import _torch_kernels, _twins
+from dectool.backends.devices import _reference_kernels, _torch_kernels
 from dectool.backends.devices._mean_plan import MeanOperands, MeanPlan
 from dectool.communicator.arrays._devices import MeanSpec
 
@@ -24,7 +24,7 @@ def run_with_torch(kernel, *operands):
 def test_operators_equal_the_reference(name, size, cuts, feedback):
     plan = MeanPlan(MeanSpec(compression.get(name), "float32", size, cuts, 2, 3, feedback))
     results = []
-    for run in (_twins.run, run_with_torch):
+    for run in (_reference_kernels.run, run_with_torch):
         memory = np.random.default_rng(0).standard_normal((8, 4096), np.float32)
         x = MeanOperands(*memory.view(np.uint8))
         run(plan.phases[0], *x)

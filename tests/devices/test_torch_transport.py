@@ -14,7 +14,7 @@ import torch
 import dectool
 from dectool import compression, optim
 from dectool._kernels._casts import widen
-from dectool.backends.devices import _choice, _torch_kernels, _twins, _visibility
+from dectool.backends.devices import _reference_kernels, _selection, _torch_kernels, _visibility
 from dectool.backends.devices._device import Convert, Decode, DeviceInfo, Encode, WeightedSum
 from dectool.backends.devices._links import transports
 from dectool.errors import BackendError, ContractError, DeadlockError
@@ -142,7 +142,7 @@ def compare(kernel, out, *inputs, dtype=None):
     found, *given = (torch.from_numpy(x.view(np.uint8).copy()) for x in (out, *inputs))
     _torch_kernels.run(kernel, found, *given)
     expected = out.copy()
-    _twins.run(kernel, *(x.view(np.uint8) for x in (expected, *inputs)))
+    _reference_kernels.run(kernel, *(x.view(np.uint8) for x in (expected, *inputs)))
     found = found.numpy().view(out.dtype)
     if dtype:  # PyTorch has other NaNs
         both = np.isnan(widen(found, dtype)) & np.isnan(widen(expected, dtype))
@@ -192,16 +192,16 @@ def test_the_choice_of_a_device(monkeypatch, tmp_path, installed, request_, amd,
     (tmp_path / "kfd").touch()
     monkeypatch.setattr(_visibility, "NODES", tmp_path)
     monkeypatch.setattr(_visibility, "AMD_TOPOLOGY", tmp_path)
-    monkeypatch.setattr(_choice, "_is_installed", installed.__contains__)
-    monkeypatch.setattr(_choice, "_check_cupy", lambda: True)
+    monkeypatch.setattr(_selection, "_is_installed", installed.__contains__)
+    monkeypatch.setattr(_selection, "_check_cupy", lambda: True)
     monkeypatch.setattr(os, "environ", {"DECTOOL_TRANSPORT": request_})
-    assert type(_choice.own_device()).__name__ == expected
+    assert type(_selection.own_device()).__name__ == expected
     assert _visibility.visible({}, tmp_path) == ["0", "1"][:amd]
     environment = {"HIP_VISIBLE_DEVICES": "4,5"}
     _visibility.claim_gpu(1, environment, tmp_path)
     assert environment == {"HIP_VISIBLE_DEVICES": "5" if amd else "4,5"}
     monkeypatch.setattr(os, "environ", {"DECTOOL_DEVICE": "checking", "HOME": str(tmp_path)})
-    _choice.select_gpu(0)
+    _selection.select_gpu(0)
     assert any(name.startswith("NCCL_") for name in os.environ) == (not amd)
 
 
@@ -217,10 +217,12 @@ def test_an_unusable_cupy_is_passed_over_with_one_note(source, note, tmp_path, m
     (tmp_path / "cupy.py").write_text(source)
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(os, "environ", {})
-    monkeypatch.setattr(_choice, "_check_cupy", functools.cache(_choice._check_cupy.__wrapped__))
+    monkeypatch.setattr(
+        _selection, "_check_cupy", functools.cache(_selection._check_cupy.__wrapped__)
+    )
     with mock.patch.dict(sys.modules):
         sys.modules.pop("cupy", None)
-        assert [_choice.uses_torch(), _choice.uses_torch()] == [note is not None] * 2
+        assert [_selection.uses_torch(), _selection.uses_torch()] == [note is not None] * 2
     assert [text[: len(note)] for text in caplog.messages] == ([note] if note else [])
 
 

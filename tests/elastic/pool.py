@@ -12,7 +12,7 @@ import numpy as np
 import dectool
 from dectool._runtime._pool import BaseCluster
 from dectool.backends._jobs._failure import Failure, error_of
-from dectool.backends._jobs._pack import dumps, pack_job, unpack_job, unpack_values
+from dectool.backends._jobs._pickling import dumps, pack_job, unpack_job, unpack_values
 from dectool.backends.elastic._child import describe_failure, run_program
 from dectool.backends.elastic._options import Location
 from dectool.backends.elastic._worker import Worker, WorkerProcess

@@ -12,8 +12,8 @@ import pytest
 
 import dectool
 from dectool import optim
-from dectool._training.studies._function import _follow
 from dectool._training.studies._logs import curves_of
+from dectool._training.studies._training_function import _follow
 from dectool.errors import BackendError, ContractError
 
 pytestmark = pytest.mark.slow

@@ -12,11 +12,11 @@ import pytest
 import dectool
 from dectool import FaultReport, sim, topology
 from dectool._runtime._arguments import replay_outages
-from dectool.backends._jobs._meeting import meet_workers
+from dectool.backends._jobs._torchrun_attempt import meet_workers
 from dectool.backends.elastic._events import EventLog, LogEntry
-from dectool.backends.elastic._notes import VersionedStore
 from dectool.backends.elastic._options import Location, parse_join
 from dectool.backends.elastic._rendezvous import agree_on_run
+from dectool.backends.elastic._shared_values import VersionedStore
 from dectool.backends.elastic._store import RUN, Keys
 from dectool.cli._elastic import format_replay, parse_backend
 from dectool.cli._faults import parse_faults

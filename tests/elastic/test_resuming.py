@@ -17,7 +17,7 @@ from dectool import optim
 from dectool._io._run_directory import ResumeError, RunDirectory, RunRecord
 from dectool._runtime._command import describe_call, describe_script
 from dectool.errors import DataError
-from dectool.optim._checkpoint import _of_run, _storage
+from dectool.optim._checkpoint import _elastic_run, _storage
 from dectool.optim._checkpoint._manifest import ShardPosition
 from dectool.optim._engine import _initial_options
 from tests.elastic.commands import invoke
@@ -29,19 +29,22 @@ def save(directory, step, ranks, *, members=(0, 1), reason="interval", shards=No
     for rank in ranks:
         flat = _storage.flatten({"common": torch.ones(100), "own": torch.tensor([rank])})
         shard = shards and ShardPosition(rank // shards, rank % shards, shards)
-        part = _of_run.Part(rank, 4, None, step, reason, members, shard)
-        _of_run.publish_part(path, _of_run.write_part(path, flat, part, may_share=True))
-        _of_run.prune(directory, members)
+        part = _elastic_run.Part(rank, 4, None, step, reason, members, shard)
+        _elastic_run.publish_part(path, _elastic_run.write_part(path, flat, part, may_share=True))
+        _elastic_run.prune(directory, members)
     return path
 
 
 def choose(ranks, *directories):
     listings = [
-        {name: dataclasses.asdict(manifest) for name, manifest in _of_run.read_steps(d).items()}
+        {
+            name: dataclasses.asdict(manifest)
+            for name, manifest in _elastic_run.read_steps(d).items()
+        }
         for d in directories
     ]
-    steps = _of_run.merge_steps(listings)
-    name = _of_run.choose_step(steps, ranks)
+    steps = _elastic_run.merge_steps(listings)
+    name = _elastic_run.choose_step(steps, ranks)
     return name and steps[name].step
 
 
@@ -74,7 +77,7 @@ def test_shards_count_only_as_a_whole_worker(tmp_path):
     assert choose(range(4), directory) is None
     assert directory.find_newest() is None
     save(directory, 10, [2], reason="stop", shards=2)
-    assert _of_run.read_steps(directory)["step-10-ab"].saved_ranks == [2, 3]
+    assert _elastic_run.read_steps(directory)["step-10-ab"].saved_ranks == [2, 3]
 
 
 def test_a_name_ignores_the_path_and_the_code_but_a_resume_does_not(tmp_path):
@@ -161,9 +164,9 @@ def test_options_that_do_not_fit(options, text):
 
 
 def write_large_part(directory):
-    flat = _storage.flatten({"x": torch.ones(_of_run._LARGE_BYTES, dtype=torch.uint8)})
-    part = _of_run.Part(0, 1, None, 1, "stop", [0])
-    return _of_run.write_part(directory, flat, part, may_share=False)
+    flat = _storage.flatten({"x": torch.ones(_elastic_run._LARGE_BYTES, dtype=torch.uint8)})
+    part = _elastic_run.Part(0, 1, None, 1, "stop", [0])
+    return _elastic_run.write_part(directory, flat, part, may_share=False)
 
 
 @pytest.mark.parametrize("is_exiting", [False, True])

@@ -10,16 +10,16 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from dectool.backends.elastic import _transfer
+from dectool.backends.elastic import _state_transfer
 from dectool.backends.elastic._failures import Arbiter
 from dectool.backends.elastic._links import LinkState
+from dectool.backends.elastic._liveness import RollCall
 from dectool.backends.elastic._mesh import Mesh
-from dectool.backends.elastic._roll_call import RollCall
 from dectool.backends.elastic._store import Keys
 from dectool.backends.elastic._wire import Packet, decode, describe_buffer, encode
 from dectool.communicator import Message
 from dectool.communicator.arrays._arrays import Phantom
-from dectool.optim._checkpoint import _of_run
+from dectool.optim._checkpoint import _elastic_run
 from tests.elastic.virtual.invariants import list_violations
 from tests.elastic.virtual.network import MemorySockets
 from tests.elastic.virtual.schedule import COMPUTE, TIMEOUT, Fault, Schedule, draw_schedule
@@ -105,7 +105,7 @@ def test_the_sample_finds_a_planted_loss_of_checkpoints(monkeypatch):
         usable = [name for name, manifest in steps.items() if manifest.saved_ranks]
         return min(usable, key=lambda name: steps[name].step, default=None)
 
-    monkeypatch.setattr(_of_run, "choose_step", choose_the_oldest)
+    monkeypatch.setattr(_elastic_run, "choose_step", choose_the_oldest)
     texts = (text for seed in SAMPLE for text in list_violations(World(draw_schedule(seed)).run()))
     assert any(text.startswith("lost checkpoint") for text in texts)
 
@@ -268,7 +268,7 @@ def test_the_majority_stays_even_if_the_minority_misses_it_first():
 
 
 def test_a_donor_that_cannot_read_its_state_goes_on(monkeypatch):
-    cut, calls = _transfer._cut, itertools.count()
+    cut, calls = _state_transfer._cut, itertools.count()
 
     def cut_or_fail(buffers):
         for piece in cut(buffers):
@@ -276,7 +276,7 @@ def test_a_donor_that_cannot_read_its_state_goes_on(monkeypatch):
                 raise MemoryError
             yield piece
 
-    monkeypatch.setattr(_transfer, "_cut", cut_or_fail)
+    monkeypatch.setattr(_state_transfer, "_cut", cut_or_fail)
     world = run("ab", Fault("kill", 0.5, 1))
     assert list_survivors(world) == [0]
     assert [life.start for life, _ in world.restored] == [2]
@@ -286,7 +286,10 @@ def test_a_transfer_holds_only_a_window_of_the_state():
     sizes = [(5, "i8"), (0, "f4"), (16_000_001, "f4"), (3, "u1"), (1 << 20, "f8")]
     buffers = [np.arange(size).astype(dtype) for size, dtype in sizes]
     state = Message([*buffers, Phantom((7,), 2)], None)
-    assembler, queued = _transfer.StateAssembler([*map(describe_buffer, state.buffers)]), deque()
+    assembler, queued = (
+        _state_transfer.StateAssembler([*map(describe_buffer, state.buffers)]),
+        deque(),
+    )
     mailbox = SimpleNamespace(
         options=SimpleNamespace(collective_timeout=1.0),
         # Like ZeroMQ, it copies what it is given. The receiver is as slow as it can be.
@@ -297,7 +300,7 @@ def test_a_transfer_holds_only_a_window_of_the_state():
     )
     tracemalloc.start()
     try:
-        _transfer.send_pieces(mailbox, [SimpleNamespace(lost=None)], state)
+        _state_transfer.send_pieces(mailbox, [SimpleNamespace(lost=None)], state)
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
@@ -318,7 +321,7 @@ def test_a_state_is_not_complete_while_its_last_bytes_are_copied():
             super().__setitem__(index, value)
 
     state = np.arange(4, dtype=np.uint8)
-    assembler = _transfer.StateAssembler([describe_buffer(state)])
+    assembler = _state_transfer.StateAssembler([describe_buffer(state)])
     assembler._unfilled[0] = assembler._unfilled[0].view(Watched)
     for part in (state[:1], state[1:]):
         assembler.add(Message([part], None))

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 import dectool
-from dectool.backends.elastic._meter import RateMeter
 from dectool.backends.elastic._options import parse_join
+from dectool.backends.elastic._rate_meter import RateMeter
 from dectool.backends.elastic._store import host_store
 from tests.elastic import programs
 from tests.elastic.commands import TOKEN, await_status, have_states, invoke, invoke_json

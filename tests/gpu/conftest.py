@@ -53,6 +53,6 @@ def ranks(request: pytest.FixtureRequest, gpu_cluster: Any) -> Any:
 @pytest.fixture(scope="session")
 def cuda() -> Any:
     """The GPU."""
-    from dectool.backends.devices._choice import own_device
+    from dectool.backends.devices._selection import own_device
 
     return own_device()

@@ -22,7 +22,7 @@ from torch.utils.data import DataLoader
 from dectool._training.replay import _dry_batches, _dry_files, _file_routes
 from dectool._training.replay._cached_forward import CachedForward
 from dectool._training.replay._earlier_versions import versions
-from dectool.integrations.script._lines import is_in_source
+from dectool.integrations.script._user_lines import is_in_source
 from tests.integrations.launch import DECTOOL, SCRIPTS, call
 
 

@@ -14,7 +14,7 @@ from dectool.integrations.script._launch import checked_options
 from dectool.integrations.script.clock._readings import _HARMLESS
 from dectool.integrations.script.study._length import find_length, lengthen
 from dectool.integrations.script.study._metrics import Metrics
-from dectool.integrations.script.study._pairs import find_pairs, to_plain
+from dectool.integrations.script.study._output_parser import find_pairs, to_plain
 from dectool.integrations.script.study._study import ScriptRunner
 from tests.integrations.launch import written
 

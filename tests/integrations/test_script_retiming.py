@@ -10,10 +10,10 @@ import pytest
 
 import dectool
 from dectool import sim
-from dectool._studies._families import Families
+from dectool._studies._retimed_runs import Families
 from dectool._studies._storage import Reader
 from dectool._training.retiming._bandwidth import slow_down
-from dectool.integrations.script.clock._flow import find_printed
+from dectool.integrations.script.clock._printed_values import find_printed
 from tests.integrations.launch import written
 
 pytest.importorskip("torch")

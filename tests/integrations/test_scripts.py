@@ -12,7 +12,7 @@ import dectool
 from dectool import optim, sim
 from dectool._runtime._nodes import Nodes
 from dectool.errors import ArgumentError
-from dectool.integrations.script import _lines, _source
+from dectool.integrations.script import _source, _user_lines
 from dectool.integrations.script._state import Options
 from tests.integrations.launch import DECTOOL, ENV, SCRIPTS, call, written
 
@@ -183,10 +183,10 @@ def test_an_error_names_its_line_and_no_option_that_was_given(virtual, tmp_path,
 def test_with_a_gpu_the_virtual_one_is_advised_only_for_simulations(
     error, simulated, advised, monkeypatch
 ):
-    monkeypatch.setattr(_lines, "has_device", lambda: True)
+    monkeypatch.setattr(_user_lines, "has_device", lambda: True)
     with pytest.raises(type(error)):
         raise error
-    _lines.explain(error, Options("train.py", simulated=simulated))
+    _user_lines.explain(error, Options("train.py", simulated=simulated))
     assert any("--cuda-is-cpu" in note for note in error.__notes__) == advised
 
 

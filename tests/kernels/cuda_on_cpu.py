@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from dectool import _kernels as kernels
-from dectool.backends.devices import _driver, _launches, _module
+from dectool.backends.devices import _driver, _kernel_module, _launches
 
 
 def compiled(folder: Path) -> ctypes.CDLL:
@@ -58,5 +58,7 @@ def install(library: ctypes.CDLL, patch: pytest.MonkeyPatch) -> None:
         cuMemsetD8Async=clear,
     )
     patch.setattr(_driver, "use_gpu", lambda number: contextlib.nullcontext(driver))
-    patch.setattr(_module, "load_module", lambda gpu, *target: _module.KernelModule(gpu, b""))
+    patch.setattr(
+        _kernel_module, "load_module", lambda gpu, *target: _kernel_module.KernelModule(gpu, b"")
+    )
     patch.setattr(_launches, "_launch", check_arguments)

@@ -7,19 +7,19 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 import pytest
 
-from dectool._kernels import _room
+from dectool._kernels import _buffer_pool
 
 
 @pytest.fixture
-def room() -> _room.Room:
-    return _room.Room()
+def room() -> _buffer_pool.Room:
+    return _buffer_pool.Room()
 
 
 FLOATS = np.dtype(np.float32)
 LARGE = (1 << 17,)
 
 
-def test_dropped_memory_serves_again(room: _room.Room) -> None:
+def test_dropped_memory_serves_again(room: _buffer_pool.Room) -> None:
     first = room.empty(LARGE, FLOATS)
     address = first.ctypes.data
     del first
@@ -30,7 +30,7 @@ def test_dropped_memory_serves_again(room: _room.Room) -> None:
     assert again.flags.writeable
 
 
-def test_memory_that_is_seen_is_left_alone(room: _room.Room) -> None:
+def test_memory_that_is_seen_is_left_alone(room: _buffer_pool.Room) -> None:
     """Through a slice of a slice, or through a buffer."""
     for keep in (lambda a: a[5:][::2], lambda a: memoryview(a), lambda a: a.reshape(2, -1).T):
         array = room.empty(LARGE, FLOATS)
@@ -42,9 +42,9 @@ def test_memory_that_is_seen_is_left_alone(room: _room.Room) -> None:
         assert np.asarray(seen).max() == 1
 
 
-def test_few_are_kept_and_small_ones_not(room: _room.Room) -> None:
+def test_few_are_kept_and_small_ones_not(room: _buffer_pool.Room) -> None:
     arrays = [room.empty((size,), FLOATS) for size in range(1 << 17, (1 << 17) + 20)]
-    assert len(room._kept) == _room.MOST
+    assert len(room._kept) == _buffer_pool.MOST
     for index, array in enumerate(arrays):
         array[...] = index
     assert [array.min() for array in arrays] == list(range(20))
@@ -53,7 +53,7 @@ def test_few_are_kept_and_small_ones_not(room: _room.Room) -> None:
     assert not room._kept
 
 
-def test_threads_never_get_the_same(room: _room.Room) -> None:
+def test_threads_never_get_the_same(room: _buffer_pool.Room) -> None:
     def work(number: int) -> bool:
         right = True
         for _ in range(200):

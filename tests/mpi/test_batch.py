@@ -12,7 +12,7 @@ import pytest
 
 import dectool
 from dectool.backends._hosts import Host
-from dectool.backends.mpi.job import _batch, _command, _processes, _variables
+from dectool.backends.mpi.job import _allocations, _command, _processes, _variables
 from dectool.backends.mpi.job._variables import inside_job
 from dectool.errors import BackendError
 
@@ -84,7 +84,7 @@ def test_two_ranks_need_no_batch_system(
 ) -> None:
     give(monkeypatch, variables)
     assert not inside_job()
-    assert _batch.starts_here(2)
+    assert _allocations.starts_here(2)
 
 
 @pytest.mark.nightly
@@ -115,9 +115,9 @@ def test_nodes_within_reach_are_left_to_mpiexec(
     srun: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     give(monkeypatch, THREE_NODES)
-    assert not _batch.starts_here(2)
+    assert not _allocations.starts_here(2)
     give(monkeypatch, {**ONE_NODE, "SLURM_JOB_NODELIST": "n1"})  # a shell of salloc on another host
-    assert not _batch.starts_here(2)
+    assert not _allocations.starts_here(2)
 
 
 @pytest.mark.slow

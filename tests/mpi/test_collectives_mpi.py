@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import dectool
-from dectool.backends.mpi.operations._order import segments
+from dectool.backends.mpi.operations._reduction_order import segments
 from dectool.communicator.operations import _rounds
 from dectool.errors import ContractError, DeadlockError
 from tests.clusters import TIMEOUT

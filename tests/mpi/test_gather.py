@@ -15,7 +15,7 @@ from torch.utils.data import TensorDataset
 
 import dectool
 from dectool import History, algorithms, metrics, problems
-from dectool._io import _parts
+from dectool._io import _checkpoint_parts
 from dectool._solve.records._history_writer import HistoryWriter
 from dectool.errors import AdviceWarning, DataError, UnsupportedOperation
 from tests.mpi.test_tasks import job  # noqa: F401 (a fixture)
@@ -382,7 +382,7 @@ def test_a_head_waits_for_its_parts_and_is_not_written_without_them(cluster, tmp
     writer = HistoryWriter(path, 0)
     head._parts = [*head._parts[:-1], head._parts[0].with_name("late.npz")]
     before = path.read_bytes()
-    monkeypatch.setattr(_parts, "_PATIENCE", 0.0)
+    monkeypatch.setattr(_checkpoint_parts, "_PATIENCE", 0.0)
     with pytest.raises(OSError, match=r"rank 0 cannot see .*late\.npz"):
         writer.save(head)
     assert path.read_bytes() == before

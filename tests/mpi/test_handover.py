@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 import dectool
-from dectool.backends._jobs._pack import dumps, unpack_values
-from dectool.backends.mpi.job import _handover, _processes
+from dectool.backends._jobs._pickling import dumps, unpack_values
+from dectool.backends.mpi.job import _processes, _shared_result
 
 pytestmark = pytest.mark.slow
 
@@ -32,7 +32,7 @@ def test_large_values_come_home(monkeypatch, way):
         found.append(map_result(place) if way == "memory" else None)
         return found[-1]
 
-    map_result = _handover.map_result
+    map_result = _shared_result.map_result
     monkeypatch.setattr(_processes, "map_result", looking)
     with dectool.Cluster(2) as cluster:
         for _ in range(3):
@@ -43,18 +43,18 @@ def test_large_values_come_home(monkeypatch, way):
 
 
 def test_what_lies_elsewhere_is_not_taken_for_it():
-    with _handover.share_result(b"content") as place:
-        assert bytes(_handover.map_result(place)) == b"content"
-        assert _handover.map_result(place[:-1] + bytes([place[-1] ^ 1])) is None
-    assert _handover.map_result(place) is None
+    with _shared_result.share_result(b"content") as place:
+        assert bytes(_shared_result.map_result(place)) == b"content"
+        assert _shared_result.map_result(place[:-1] + bytes([place[-1] ^ 1])) is None
+    assert _shared_result.map_result(place) is None
 
 
 def test_without_such_memory_there_is_no_place(monkeypatch):
     def refuse(size):
         raise OSError("there is no memory without a name")
 
-    monkeypatch.setattr(_handover, "SharedMemory", refuse)
-    with _handover.share_result(b"content") as place:
+    monkeypatch.setattr(_shared_result, "SharedMemory", refuse)
+    with _shared_result.share_result(b"content") as place:
         assert place is None
 
 

@@ -14,7 +14,7 @@ import pytest
 
 import dectool
 from dectool._user_code._variables import digest_roots
-from dectool.backends._jobs._changes import Imports
+from dectool.backends._jobs._changed_variables import Imports
 from dectool.backends._jobs._workers import call_afresh
 from dectool.errors import ArgumentError, ArgumentTypeError
 from tests.mpi.user_modules import SETTINGS, Load

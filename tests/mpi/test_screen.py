@@ -11,7 +11,7 @@ import pytest
 
 import dectool
 from dectool.backends.mpi.job._pipes import ERR, OUT
-from dectool.backends.mpi.job._screen import OutputPrinter
+from dectool.backends.mpi.job._prefixed_output import OutputPrinter
 
 RANKS = {"0": (0, OUT), "1": (1, OUT), "e": (0, ERR)}
 

@@ -16,7 +16,7 @@ import pytest
 
 from dectool.backends.bulk._connection import Address, dial
 from dectool.backends.bulk._credentials import Credentials
-from dectool.backends.mpi.job import _invitations, _libfabric, _srun
+from dectool.backends.mpi.job import _hub_address, _libfabric, _srun
 from dectool.backends.mpi.job._hub import Hub, HubClient, Invitation
 from tests.clusters import TIMEOUT
 
@@ -118,12 +118,12 @@ def test_another_mpi_keeps_the_process_manager_of_its_site(monkeypatch):
 def test_only_this_user_reads_or_supplies_an_invitation(tmp_path, monkeypatch):
     files = [tmp_path / "not a folder/step", tmp_path / "step"]
     files[0].parent.touch()
-    with _invitations.publish_in_files(files, INVITATION):
+    with _hub_address.publish_in_files(files, INVITATION):
         assert stat.S_IMODE(files[1].stat().st_mode) == 0o600
-        assert _invitations.await_in_files(files, time.monotonic() + 60) == INVITATION
+        assert _hub_address.await_in_files(files, time.monotonic() + 60) == INVITATION
         monkeypatch.setattr(os, "geteuid", lambda: files[1].stat().st_uid + 1)
         with pytest.raises(TimeoutError):
-            _invitations.await_in_files(files, time.monotonic() + 0.05)
+            _hub_address.await_in_files(files, time.monotonic() + 0.05)
     assert not files[1].exists()
 
 

@@ -99,7 +99,7 @@ def test_one_bucket_is_the_mean_of_the_algorithms(compressor):
     gradients = np.random.default_rng(1).standard_normal((3, 3, 20))
 
     def reference(comm):
-        from dectool.algorithms._two_phases import first_errors, mean_with_feedback
+        from dectool.algorithms._compressed_mean import first_errors, mean_with_feedback
 
         x, C = np.zeros(20), compression.get(compressor)
         errors, draws = first_errors(comm, x), 0

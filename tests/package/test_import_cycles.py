@@ -36,7 +36,7 @@ def test_no_import_cycle_is_large():
         imported = imports.find_modules_directly_imported_by(module)
         named = list_named_modules(module, modules)
         graph.add_edges_from((module, other) for other in imported | named)
-    assert graph.has_edge("dectool.backends._table", "dectool.sim._start")
+    assert graph.has_edge("dectool.backends._registry", "dectool.sim._start")
     assert graph.has_edge("dectool", "dectool._solve.pilot._pilot")
     largest = max(nx.strongly_connected_components(graph), key=len)
     assert len(largest) <= LARGEST, sorted(largest)

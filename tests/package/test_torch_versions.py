@@ -12,8 +12,8 @@ from packaging.requirements import Requirement
 from dectool._utils import _torch_versions
 from dectool._utils._torch_versions import read_tested_range
 from dectool.errors import ArgumentError
-from dectool.integrations.script._lines import explain
 from dectool.integrations.script._state import Options
+from dectool.integrations.script._user_lines import explain
 from tests.integrations.launch import DECTOOL, ENV, call, written
 
 ROOT = Path(__file__).parents[2]

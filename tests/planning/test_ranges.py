@@ -10,13 +10,13 @@ import torch
 
 import dectool
 from dectool import optim, sim
-from dectool.planning import _ranges
+from dectool.planning import _uncertainty
 
 TIMES = {8: "50us", "1GB": "60ms"}
 
 
 def get_factors(fabric):
-    return _ranges.get_network_errors(SimpleNamespace(fabric=fabric))[:2]
+    return _uncertainty.get_network_errors(SimpleNamespace(fabric=fabric))[:2]
 
 
 def test_the_range_widens_with_the_distance_from_the_nearest_measurement():
@@ -28,13 +28,13 @@ def test_the_range_widens_with_the_distance_from_the_nearest_measurement():
         assert get_factors(shaped) == pytest.approx(expected, abs=0.005)
     assert get_factors(cluster.replace(nodes=256, ranks_per_node=1)) == (0.74, 2.31)
     for unmeasured in ({"nodes": 1}, {"sites": ["a", "b"], "uplink": "1Gbps"}):
-        assert get_factors(cluster.replace(**unmeasured)) == _ranges.NOMINAL[:2]
+        assert get_factors(cluster.replace(**unmeasured)) == _uncertainty.NOMINAL[:2]
 
 
 def test_the_links_of_the_cloud_preset_are_good_to_a_factor_of_two(tmp_path):
     cloud = sim.Fabric.preset("cloud-regions", sites=["Ohio", "Tokyo"])
     assert get_factors(sim.Fabric.load(cloud.save(tmp_path / "cloud.toml"))) == (0.5, 2)
-    assert get_factors(cloud.replace(wan="1Gbps")) == _ranges.NOMINAL[:2]
+    assert get_factors(cloud.replace(wan="1Gbps")) == _uncertainty.NOMINAL[:2]
 
 
 @pytest.mark.parametrize(("ranks", "expected"), [(1, (0.97, 1.05)), (2, (0.8, 1.35))])

@@ -19,7 +19,7 @@ from dectool.comparison import Comparison, Run
 from dectool.errors import ArgumentError, MissingDependencyError
 from dectool.metrics import COLUMNS
 from dectool.plotting import draw_topology, literal
-from dectool.plotting._looks import COLORS
+from dectool.plotting._line_styles import COLORS
 
 mpl.use("Agg")
 

@@ -12,9 +12,9 @@ from torch.nn.functional import cross_entropy
 
 import dectool
 from dectool import algorithms, problems, sim
-from dectool._kernels._room import _ROOM
+from dectool._kernels._buffer_pool import _ROOM
 from dectool.errors import ArgumentError, ArgumentTypeError
-from dectool.problems.torch._copies import Copies
+from dectool.problems.torch._model_copies import Copies
 from tests.problems.test_clients import (
     FORMS,
     PARTS,
@@ -275,6 +275,6 @@ def test_large_rows_reuse_memory_with_the_same_bits_until_the_run_ends(monkeypat
 
     expected = solve()
     monkeypatch.setattr("dectool._batched._operators._UNMAPPED", 0)
-    monkeypatch.setattr("dectool._kernels._room.SMALLEST", 0)
+    monkeypatch.setattr("dectool._kernels._buffer_pool.SMALLEST", 0)
     np.testing.assert_array_equal(solve(), expected)
     assert not _ROOM._kept

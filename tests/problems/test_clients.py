@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, random_split
 import dectool
 from dectool import algorithms, problems, sim, topology
 from dectool.errors import ArgumentError
-from dectool.problems.torch._pairs import Pairs
+from dectool.problems.torch._tensor_pairs import Pairs
 
 N, CLIENTS, ROUNDS = 3, 40, 5
 _rng = np.random.default_rng(0)

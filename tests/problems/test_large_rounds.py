@@ -14,7 +14,7 @@ import dectool
 from dectool import algorithms, problems, sim, topology
 from dectool._solve.execution import _equal_copies
 from dectool._solve.records import _recorder, _records
-from dectool._solve.records._rows import _PART, LARGE
+from dectool._solve.records._iterate_rows import _PART, LARGE
 from dectool.errors import AdviceWarning, ArgumentError, DeadlockError
 from dectool.problems.torch.rounds._runner import RoundRunner
 from dectool.sim._scheduler import Scheduler

@@ -69,7 +69,7 @@ def test_shards_of_many_samples_are_taken_in_blocks(monkeypatch):
     p = network()
     x = points(p, 2)
     whole = p.grad(x, p.ranks)
-    monkeypatch.setattr("dectool.problems.torch._pairs._BLOCK", 5)
+    monkeypatch.setattr("dectool.problems.torch._tensor_pairs._BLOCK", 5)
     np.testing.assert_allclose(p.grad(x, p.ranks), whole, rtol=1e-12, atol=1e-15)
 
 

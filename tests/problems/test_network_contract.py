@@ -16,7 +16,7 @@ from dectool._user_code.hashing._fingerprint import fingerprint
 from dectool.algorithms import AllReduceGD
 from dectool.errors import AdviceWarning, ArgumentError, ArgumentTypeError
 from dectool.problems import Network
-from dectool.problems.torch import _pairs, _reader
+from dectool.problems.torch import _reader, _tensor_pairs
 from tests.problems import models
 from tests.problems.models import INPUTS, LABELS, PARTS, N, create_model, load_shard, solve
 
@@ -279,7 +279,7 @@ def test_a_dataset_counts_against_its_share_of_the_memory(monkeypatch):
 @pytest.mark.parametrize("kind", ["tensors", "too large", "own"])
 def test_a_local_model_has_the_statistics_of_its_whole_shard(kind, monkeypatch):
     monkeypatch.setattr(_reader.Reader, "fits", False)
-    monkeypatch.setattr(_pairs, "_KEPT_BYTES", 1)
+    monkeypatch.setattr(_tensor_pairs, "_KEPT_BYTES", 1)
     model = create_model("batch norm")
     samples = [*zip(INPUTS, LABELS, strict=True)]
     if kind == "own":

@@ -9,9 +9,9 @@ from torch.nn.functional import cross_entropy
 import dectool
 from dectool import algorithms, problems
 from dectool.errors import ArgumentError
-from dectool.problems.torch import _copies, _record
+from dectool.problems.torch import _fx_trace, _model_copies
+from dectool.problems.torch._fx_trace import trace
 from dectool.problems.torch._pass_inputs import PassInputs
-from dectool.problems.torch._record import trace
 from tests.problems import graphs, models
 from tests.problems.models import INPUTS, LABELS
 
@@ -85,7 +85,7 @@ def differentiate_batches(problem, sizes):
 
 
 def test_only_a_batch_size_that_recurs_is_traced(monkeypatch):
-    monkeypatch.setattr(_copies, "_CALLS", 3 * models.N)
+    monkeypatch.setattr(_model_copies, "_CALLS", 3 * models.N)
     problem = models.create_problem(models.create_model())
     eager = differentiate_batches(problem, [*range(2, 8), 7])
     assert not problem._copies._recorded
@@ -95,7 +95,7 @@ def test_only_a_batch_size_that_recurs_is_traced(monkeypatch):
 
 
 def test_a_trace_of_large_layers_has_the_bits_of_eager_calls(monkeypatch):
-    monkeypatch.setattr(_copies, "_CALLS", 2)
+    monkeypatch.setattr(_model_copies, "_CALLS", 2)
     torch.manual_seed(0)
     model = nn.Sequential(nn.Conv1d(4, 4, 1), nn.Flatten(), nn.Linear(128, 256))
     problem = problems.Network(model, (torch.randn(8, 4, 32), torch.arange(8)), n=2)
@@ -112,7 +112,7 @@ def test_a_trace_does_not_freeze_a_value_that_changes(layer, monkeypatch):
     monkeypatch.setitem(graphs.SETTINGS, "temperature", 1.0)
     options = {"algorithm": graphs.Annealing(), "steps": 14, "device": None}
     expected = graphs.solve(graphs.create_problem(extra=layer), **options)
-    monkeypatch.setattr(_copies, "_CALLS", 2)
+    monkeypatch.setattr(_model_copies, "_CALLS", 2)
     found = graphs.solve(graphs.create_problem(extra=layer), **options)
     np.testing.assert_array_equal(found.x, expected.x)
 
@@ -135,8 +135,8 @@ def test_a_trace_with_other_bits_is_not_used(monkeypatch):
     def trace_wrongly(function, given):
         return trace(lambda *own: [part * (1.0 + 1e-15) for part in function(*own)], given)
 
-    monkeypatch.setattr(_copies, "_CALLS", 2 * models.N)
-    monkeypatch.setattr(_record, "trace", trace_wrongly)
+    monkeypatch.setattr(_model_copies, "_CALLS", 2 * models.N)
+    monkeypatch.setattr(_fx_trace, "trace", trace_wrongly)
     problem = models.create_problem(models.create_model())
     first = differentiate_batches(problem, [7])
     np.testing.assert_array_equal(differentiate_batches(problem, [7] * 3), first)

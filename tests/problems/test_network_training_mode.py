@@ -9,7 +9,7 @@ import torch
 
 import dectool
 from dectool import algorithms, problems
-from dectool.problems.torch import _pairs, _reader
+from dectool.problems.torch import _reader, _tensor_pairs
 from tests.problems import models
 from tests.problems.models import (
     INPUTS,
@@ -231,7 +231,7 @@ def test_a_dataset_that_does_not_fit_is_read_for_each_batch(monkeypatch):
     expected = solve(create_problem(create_model(), test=(INPUTS, LABELS)))
     monkeypatch.setattr(_reader.Reader, "fits", False)
     monkeypatch.setattr(_reader, "_CHUNK", 10)
-    monkeypatch.setattr(_pairs, "KEPT_SAMPLES", 2 * N)
+    monkeypatch.setattr(_tensor_pairs, "KEPT_SAMPLES", 2 * N)
     dataset = Counted()
     problem = create_problem(create_model(), dataset, test=Counted())
     dataset.reads.clear()

@@ -30,7 +30,7 @@ from tests.results.failing_disk import FailingDisk
 
 torch = pytest.importorskip("torch")
 from dectool import optim  # noqa: E402
-from dectool.optim._checkpoint import _of_run, _storage  # noqa: E402
+from dectool.optim._checkpoint import _elastic_run, _storage  # noqa: E402
 from dectool.optim._recovery._checkpointer import Checkpointer  # noqa: E402
 
 DGD = algorithms.DGD(lr=0.02)
@@ -174,7 +174,7 @@ class ElasticRun:
     def save(self, root, version):
         empty = {"run": {"setups": {}}, "others": {}, "optimizers": {}, "rng": None}
         flat = _storage.flatten({**empty, "registered": {"x": torch.tensor(version)}})
-        part = _of_run.Part(0, 1, "AllReduce", version, "interval", [0])
+        part = _elastic_run.Part(0, 1, "AllReduce", version, "interval", [0])
         self.start(root, lambda writer, _: writer._write(writer.session.token, flat, part))
 
     def load(self, root):

@@ -12,7 +12,7 @@ import torch
 import dectool
 from benchmarks.device_solve import create_solve
 from dectool import algorithms, metrics, problems, sim, topology
-from dectool._device_arrays import _device, _mirrors
+from dectool._device_arrays import _device, _host_views
 from dectool._device_arrays._placement import current_device
 from dectool._solve.records._device_meter import DeviceMeter
 from dectool.algorithms import Algorithm, State
@@ -93,11 +93,11 @@ def copies(monkeypatch):
     """The bytes of each upload, and of each download."""
     up, down = [], []
     upload = _device.copy_to_device
-    download = _mirrors.copy_to_host
+    download = _host_views.copy_to_host
     monkeypatch.setattr(
         _device, "copy_to_device", lambda x, to: up.append(x.nbytes) or upload(x, to)
     )
-    monkeypatch.setattr(_mirrors, "copy_to_host", lambda x: down.append(x.nbytes) or download(x))
+    monkeypatch.setattr(_host_views, "copy_to_host", lambda x: down.append(x.nbytes) or download(x))
     return up, down
 
 

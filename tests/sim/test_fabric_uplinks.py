@@ -9,7 +9,7 @@ import pytest
 from dectool._studies._earlier_runs import fingerprint_earlier
 from dectool.cli._specs import parse_network
 from dectool.errors import ArgumentError, DectoolError
-from dectool.planning._mirror import one_per_group, one_rail
+from dectool.planning._symmetry import one_per_group, one_rail
 from dectool.sim import Fabric, Link
 from tests.sim.fluid import send_all
 

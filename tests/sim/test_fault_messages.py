@@ -9,7 +9,7 @@ import pytest
 
 import dectool
 from dectool import sim, topology
-from dectool.communicator.operations._missing import Missing, without
+from dectool.communicator.operations._lost_messages import Missing, without
 from dectool.errors import DectoolError, MessageLostError, PeerLostError
 
 LATENCY = 0.5

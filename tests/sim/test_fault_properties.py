@@ -11,8 +11,8 @@ from hypothesis import given, settings, strategies as st
 import dectool
 from dectool import sim, topology
 from dectool.errors import DeadlockError, MessageLostError, UnsupportedOperation
-from dectool.sim.faults import _mortal
-from dectool.sim.faults._account import Account
+from dectool.sim.faults import _crashes
+from dectool.sim.faults._counters import Account
 from tests.profiles import examples
 
 N = 5
@@ -148,7 +148,7 @@ def test_messages_sent_are_received_lost_or_left(faults: Any, network: Any, seed
 
     with pytest.MonkeyPatch.context() as patch:
         made: list[Account] = []
-        patch.setattr(_mortal, "Account", lambda: made.append(Account()) or made[-1])
+        patch.setattr(_crashes, "Account", lambda: made.append(Account()) or made[-1])
         result = dectool.run(
             neighbors_only, backend="sim", topology=topology.ring(N), network=network,
             compute=sim.Exponential(0.3), seed=seed, faults=[*faults, sim.MessageLoss(0.0)],

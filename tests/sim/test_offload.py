@@ -11,7 +11,7 @@ import torch
 import dectool
 from benchmarks.device_solve import create_solve
 from dectool import algorithms, compression, problems, sim, topology
-from dectool._device_arrays import _device, _mirrors
+from dectool._device_arrays import _device, _host_views
 from dectool._vectorizer import _spot_check
 from dectool.algorithms import Algorithm, State
 from dectool.errors import AdviceWarning, ArgumentError, ArgumentTypeError
@@ -130,12 +130,14 @@ def test_a_rank_that_is_not_finite_ends_the_run_and_spares_the_others():
 @pytest.mark.parametrize("length", ["steps", "duration"])
 def test_further_steps_copy_no_iterate(monkeypatch, method, length):
     copied = []
-    upload = _mirrors.copy_to_device
-    download = _mirrors.copy_to_host
+    upload = _host_views.copy_to_device
+    download = _host_views.copy_to_host
     monkeypatch.setattr(
         _device, "copy_to_device", lambda x, place: copied.append(x.nbytes) or upload(x, place)
     )
-    monkeypatch.setattr(_mirrors, "copy_to_host", lambda x: copied.append(x.nbytes) or download(x))
+    monkeypatch.setattr(
+        _host_views, "copy_to_host", lambda x: copied.append(x.nbytes) or download(x)
+    )
     problem = problems.Averaging(np.random.default_rng(0).normal(size=(4, 200)))
     # The spot check of the last step tries other ranks in each run, whose small copies differ.
     no_last_step = property(lambda self: -1, lambda self, step: None)

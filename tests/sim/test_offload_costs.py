@@ -10,7 +10,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 import dectool
 from dectool import problems, topology
 from dectool._batched._values import Batched, stacked
-from dectool._device_arrays import _device, _functions, _mirrors
+from dectool._device_arrays import _device, _functions, _host_views
 from dectool._solve.records import _device_meter
 from dectool._vectorizer._vectorize import run_vectorized
 from dectool.errors import AdviceWarning, ArgumentError
@@ -108,7 +108,7 @@ def test_the_host_holds_only_the_state(monkeypatch, tmp_path, case):
         "checkpoint": ({"checkpoint": tmp_path / "run.npz", "checkpoint_every": 1}, 4),
     }[case]
     # tracemalloc sees only the memory of NumPy, which must therefore be exactly that of the host.
-    monkeypatch.setattr(_mirrors, "copy_to_host", lambda tensor: tensor.numpy().copy())
+    monkeypatch.setattr(_host_views, "copy_to_host", lambda tensor: tensor.numpy().copy())
     monkeypatch.setattr(_device, "copy_to_device", lambda array, place: torch.tensor(array))
     problem = create_network(32, 500)
     common = {"topology": topology.ring(32), "record_every": 1, **ON_GPU}

@@ -177,7 +177,7 @@ def test_a_cache_that_all_ranks_fill_has_each_entry_once():
 
 
 def test_a_dataset_is_not_copied_and_must_not_change(monkeypatch):
-    monkeypatch.setattr("dectool.sim._search._MOST_ITEMS", 100)
+    monkeypatch.setattr("dectool.sim._reachable._MOST_ITEMS", 100)
     rows = [[0]] + [None] * 99
 
     def fill(comm, data):

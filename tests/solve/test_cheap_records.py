@@ -10,8 +10,8 @@ from scipy import stats
 
 import dectool
 from dectool import problems, topology
-from dectool._solve import _streams
-from dectool._solve.records import _fields
+from dectool._solve import _rng_positions
+from dectool._solve.records import _lazy_state
 from dectool._user_code._effects import may_draw
 from dectool.algorithms import Algorithm, State
 
@@ -36,7 +36,7 @@ def solve(**options):
 @pytest.mark.parametrize("backend", ["stacked", "sim"])
 def test_only_the_fields_that_a_metric_reads_are_copied(backend, monkeypatch):
     copied = []
-    monkeypatch.setattr(_fields, "snapshot", lambda value: copied.append(value) or value)
+    monkeypatch.setattr(_lazy_state, "snapshot", lambda value: copied.append(value) or value)
     history = solve(metrics={"k": lambda X, state: state.k}, backend=backend)
     assert history["k"].tolist() == copied == list(range(21))
 
@@ -78,8 +78,10 @@ def test_any_way_to_a_global_generator_keeps_the_guard(metric):
 
 def test_mathematics_needs_no_guard(monkeypatch):
     calls = []
-    read = _streams.global_states
-    monkeypatch.setattr(_streams, "global_states", lambda *args: calls.append(0) or read(*args))
+    read = _rng_positions.global_states
+    monkeypatch.setattr(
+        _rng_positions, "global_states", lambda *args: calls.append(0) or read(*args)
+    )
     records = []
     metrics = {"f": lambda X, state: PROBLEM.objective(X[0]) + np.linalg.norm(state.table)}
     solve(metrics=metrics, on_record=records.append)

@@ -124,6 +124,6 @@ def test_more_ranks_than_fit_are_refused_at_once(backend, n, monkeypatch):
     for limit in ("memory_limit", "find_node_limit"):
         monkeypatch.setattr(f"dectool._runtime._arguments.{limit}", lambda: 8 << 30)
     monkeypatch.setattr("dectool._runtime._arguments._OF_CLUSTERS", re.compile("$^"))
-    monkeypatch.setattr("dectool.backends._table.Backend.start", None)
+    monkeypatch.setattr("dectool.backends._registry.Backend.start", None)
     with pytest.raises(ArgumentError, match=f"n={n} does not fit in memory"):
         dectool.run(lambda comm: 0, n, backend=backend)

@@ -19,7 +19,7 @@ from dectool._io._run_directory import RunRecord
 from dectool._runtime._command import describe_call
 from dectool._studies import _checkpoints, _storage
 from dectool._user_code.hashing._fingerprint import Fingerprint, fingerprint
-from dectool.backends._jobs._pack import pack_code, unpack_code
+from dectool.backends._jobs._pickling import pack_code, unpack_code
 from dectool.errors import ArgumentError, ArgumentTypeError, TopologyError
 from tests.studies.generated_studies import EDITS, open_session, run_session
 

@@ -22,7 +22,7 @@ import dectool
 from dectool import algorithms, problems, topology
 from dectool._io._locks import FileLock
 from dectool._solve.arguments import _checkpoint_lock
-from dectool._studies import _batch, _claims, _executor, _payloads, _storage
+from dectool._studies import _batch, _executor, _payloads, _run_locks, _storage
 
 
 def experiment(method, seed):
@@ -96,7 +96,7 @@ def test_a_run_of_another_process_is_awaited(tmp_path, monkeypatch, call, has_ex
 
 
 def test_a_joint_run_may_have_more_members_than_locks(tmp_path):
-    count = _claims._MAX_LOCKS + 5
+    count = _run_locks._MAX_LOCKS + 5
     assert read(compare(count, directory=tmp_path, processes=1)) == read(
         compare(count, processes=1)
     )
@@ -113,7 +113,7 @@ def test_a_study_lists_its_directory_once(tmp_path, monkeypatch):
 
 def test_the_first_valid_result_stays_and_an_invalid_one_is_replaced_whole(tmp_path):
     def store(value, optima):
-        slot = _claims.Slot(tmp_path, {"optima": optima}, _storage.Reader(), "batch")
+        slot = _run_locks.Slot(tmp_path, {"optima": optima}, _storage.Reader(), "batch")
         return slot.store({"x": np.full((2, 20_000), value)})["x"].load()[0, 0]
 
     assert [store(1.0, "old"), store(2.0, "old"), store(3.0, "new")] == [1.0, 1.0, 3.0]
@@ -404,7 +404,7 @@ def test_a_threaded_worker_gives_the_local_numbers(tmp_path, sees_files):
 
 
 def test_a_process_that_waits_for_an_hour_looks_twice_a_minute():
-    pauses = list(itertools.islice(_claims.list_pauses(), 300))
+    pauses = list(itertools.islice(_run_locks.list_pauses(), 300))
     assert pauses[:20] == [0.5] * 20
     assert sum(pauses) > 3600
     assert pauses[-1] == 30.0

@@ -13,7 +13,7 @@ import pytest
 import dectool
 from dectool import algorithms, compression, problems, sim, topology
 from dectool._studies import _algorithms, _groups, _joint_run
-from dectool._vectorizer import _swept
+from dectool._vectorizer import _variants
 from dectool.algorithms import Algorithm, State
 
 A = np.random.default_rng(0).normal(size=(42, 6))
@@ -191,8 +191,8 @@ def test_a_metric_with_side_effects_sees_every_record_once():
 
 
 def test_a_joint_run_that_differs_from_solve_is_discarded(solves, monkeypatch):
-    cast = _swept._SweptRows._cast
-    monkeypatch.setattr(_swept._SweptRows, "_cast", lambda rows, dtype: cast(rows, np.float32))
+    cast = _variants._SweptRows._cast
+    monkeypatch.setattr(_variants._SweptRows, "_cast", lambda rows, dtype: cast(rows, np.float32))
     check(DSGD, batch_size=2)
     assert len(solves) == 6
 

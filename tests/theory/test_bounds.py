@@ -12,7 +12,7 @@ from scipy import linalg
 import dectool
 from dectool import algorithms, compression, problems, theory, topology
 from dectool.errors import ArgumentError, ArgumentTypeError
-from dectool.theory import _bounds_exact, _facts
+from dectool.theory import _bounds_exact, _constants
 from tests.profiles import examples
 from tests.solving import ALL
 from tests.theory.q8 import EYE, QUADRATIC, RING, B, H, W
@@ -309,7 +309,7 @@ def test_conditions_that_are_not_met():
 def test_wrong_numbers_are_seen(monkeypatch):
     problem = problems.Averaging(np.eye(8))
     history = dectool.solve(algorithms.Gossip(), problem, topology=RING, steps=20)
-    monkeypatch.setattr(_facts.Facts, "rho", property(lambda f: 0.7))
+    monkeypatch.setattr(_constants.Facts, "rho", property(lambda f: 0.7))
     (bound,) = theory.bounds(algorithms.Gossip(), problem, RING)
     assert not bound.check(history)
 

@@ -12,7 +12,7 @@ from benchmarks.predictions import judge, list_settings, without_matrices
 from dectool import algorithms, problems, theory, topology
 from dectool.algorithms import State
 from dectool.errors import ArgumentError
-from dectool.theory import _iteration, _split
+from dectool.theory import _diagonal_blocks, _iteration
 from dectool.topology.spectra import _arnoldi
 from dectool.topology.spectra._arnoldi import estimate_rate
 from tests.theory.test_own_code import define
@@ -192,7 +192,7 @@ def test_a_function_that_needs_the_matrix_names_those_that_do_not(function):
 
 
 def test_the_warning_of_a_long_wait_points_at_the_caller(monkeypatch):
-    monkeypatch.setattr(_split, "LONG", 0.0)
+    monkeypatch.setattr(_diagonal_blocks, "LONG", 0.0)
     with pytest.warns(RuntimeWarning, match="minutes") as caught:
         theory.iteration(TRACKING, SQUARES, RING).rate  # noqa: B018
     assert caught[0].filename == __file__

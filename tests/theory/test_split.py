@@ -10,7 +10,7 @@ import pytest
 
 from dectool import algorithms, problems, theory, topology
 from dectool.algorithms import State
-from dectool.theory import _split, _stability
+from dectool.theory import _diagonal_blocks, _stability
 
 N, D = 8, 5
 RNG = np.random.default_rng(7)
@@ -38,7 +38,7 @@ RING = topology.ring(N)
 def test_blocks_give_what_the_whole_gives(kind, monkeypatch):
     quadratic, largest = QUADRATICS[kind]
     whole = theory.predict(EXTRA, quadratic, RING)
-    monkeypatch.setattr(_split, "WHOLE", 0)
+    monkeypatch.setattr(_diagonal_blocks, "WHOLE", 0)
     split = theory.predict(EXTRA, quadratic, RING)
     assert max(len(part) for part, _ in split.iteration.blocks) <= largest
     assert split.rate == pytest.approx(whole.rate, abs=1e-12)
@@ -52,7 +52,7 @@ def test_hessians_without_common_eigenvectors_stay_whole(monkeypatch):
     S = RNG.normal(size=(N, D, D))
     quadratic = problems.Quadratic(h=S @ S.transpose(0, 2, 1) + np.eye(D), b=B)
     whole = theory.predict(EXTRA, quadratic, RING)
-    monkeypatch.setattr(_split, "WHOLE", 0)
+    monkeypatch.setattr(_diagonal_blocks, "WHOLE", 0)
     split = theory.predict(EXTRA, quadratic, RING)
     assert len(split.iteration.blocks) == 1
     assert split.rate == whole.rate
@@ -73,8 +73,8 @@ def test_the_largest_step_is_that_of_the_whole(kind, monkeypatch):
 
 def test_what_takes_minutes_says_so_first():
     with pytest.warns(RuntimeWarning, match=r" 5000 x 5000 block, .* about 8 minutes"):
-        _split.warn_if_slow(5000)
-    _split.warn_if_slow(1000)
+        _diagonal_blocks.warn_if_slow(5000)
+    _diagonal_blocks.warn_if_slow(1000)
 
 
 @dataclass(frozen=True)

@@ -9,7 +9,7 @@ from hypothesis import given, settings, strategies as st
 
 from dectool import topology
 from dectool.errors import ArgumentError, TopologyError
-from dectool.topology.spectra import _effective, _quantities, _resistance, _spectrum
+from dectool.topology.spectra import _effective_neighbors, _quantities, _resistance, _spectrum
 from dectool.topology.spectra._circulant import circulant_eigenvalues
 from tests.profiles import examples
 
@@ -153,7 +153,7 @@ def test_effective_neighbors_of_large_graphs(monkeypatch):
     path = 1 / 3 + 2 / 3 * np.cos(np.pi * np.arange(n) / n)
     expected = 1 / (1 - gamma) / np.mean(path**2 / (1 - gamma * path**2))
     assert find(topology.path(n), gamma) == pytest.approx(expected)
-    monkeypatch.setattr(_effective, "cheap_to_factor", lambda W: False)
+    monkeypatch.setattr(_effective_neighbors, "cheap_to_factor", lambda W: False)
     with pytest.raises(ArgumentError, match="circulant, or symmetric with sparse factors"):
         topology.effective_number_of_neighbors(topology.path(n), gamma)
 

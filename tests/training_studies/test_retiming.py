@@ -20,7 +20,7 @@ from dectool.comparison.verdict._bandwidths import FACTORS
 
 torch = pytest.importorskip("torch")
 from dectool import optim  # noqa: E402
-from dectool._training.studies._function import TrainingFunction  # noqa: E402
+from dectool._training.studies._training_function import TrainingFunction  # noqa: E402
 from dectool.optim._params import _spans  # noqa: E402
 from dectool.optim._traits import ASYNCHRONY  # noqa: E402
 from dectool.testing.strategies import builtin_cases  # noqa: E402

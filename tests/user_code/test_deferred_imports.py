@@ -12,7 +12,7 @@ import pytest
 import dectool
 from dectool import problems, theory, topology
 from dectool._user_code.hashing._fingerprint import fingerprint
-from dectool.backends._jobs._pack import dumps
+from dectool.backends._jobs._pickling import dumps
 from dectool.errors import DectoolError, UnsupportedOperation
 
 HELPER = """

@@ -9,7 +9,7 @@ from fractions import Fraction
 import numpy as np
 import pytest
 
-from dectool._io._comparison import find_difference
+from dectool._io._value_equality import find_difference
 
 
 class Level(enum.IntEnum):

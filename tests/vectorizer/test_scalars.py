@@ -9,9 +9,9 @@ import pytest
 
 import dectool
 from dectool import topology
-from dectool._batched._served import Served
-from dectool._batched._stops import TALLY, NotVectorized, Tally
-from dectool._batched._streams import Streams
+from dectool._batched._buffered_generators import Streams
+from dectool._batched._graph_breaks import TALLY, NotVectorized, Tally
+from dectool._batched._rank_objects import Served
 from dectool._batched._values import RANKS, Batched, combine_numbers
 from dectool.algorithms import Algorithm, State
 
@@ -147,7 +147,7 @@ CALLS = [
 
 @pytest.mark.parametrize("seed", range(len(CALLS)))
 def test_draws_in_blocks_are_those_of_single_calls(seed, monkeypatch):
-    monkeypatch.setattr("dectool._batched._streams._MOST_CALLS", 4)
+    monkeypatch.setattr("dectool._batched._buffered_generators._MOST_CALLS", 4)
     chance = np.random.default_rng(seed)
     values = chance.normal(size=(N, 3))
     streams = Streams([*map(np.random.default_rng, range(N))])

@@ -20,7 +20,7 @@ import pytest
 
 import dectool
 from dectool import compression, problems, sim, theory, topology
-from dectool._batched._stops import Mismatch
+from dectool._batched._graph_breaks import Mismatch
 from dectool._studies._joint_run import JointRun
 from dectool._vectorizer._spot_check import SpotCheck
 from dectool._vectorizer._tape import Tape

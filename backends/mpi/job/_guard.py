@@ -17,7 +17,7 @@ import time
 from collections.abc import Mapping
 from typing import NoReturn
 
-from dectool.backends._jobs._endings import GRACE
+from dectool.backends._jobs._exit_states import GRACE
 from dectool.backends.mpi.job._pipes import (
     CHUNK,
     ERR,

@@ -9,7 +9,7 @@ from typing import Any, NoReturn
 
 from dectool._utils._optional import require
 from dectool.backends._jobs._mpi_runs import report_run
-from dectool.backends.devices._choice import SHOW_ALL, assign_before_mpi
+from dectool.backends.devices._selection import SHOW_ALL, assign_before_mpi
 from dectool.backends.mpi.job import _srun, _torchrun
 from dectool.backends.mpi.job._execute import check_outermost
 from dectool.backends.mpi.job._join import abort_job, join

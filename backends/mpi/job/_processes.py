@@ -22,18 +22,18 @@ from dectool._user_code._variables import Changes
 from dectool._utils._processes import kill_group
 from dectool._utils._unpickling import unpickle, unpickle_result
 from dectool.backends._hosts import Host
-from dectool.backends._jobs._changes import Imports
-from dectool.backends._jobs._endings import GRACE
+from dectool.backends._jobs._changed_variables import Imports
+from dectool.backends._jobs._exit_states import GRACE
 from dectool.backends._jobs._failure import Failure, error_of, line_of_stack, unpack_history
 from dectool.backends._jobs._global_settings import read_environment
-from dectool.backends._jobs._pack import pack_job_and_observer, unpack_values
+from dectool.backends._jobs._pickling import pack_job_and_observer, unpack_values
 from dectool.backends._jobs._workers import call_afresh
 from dectool.backends.mpi.job._command import CANNOT_START, check_hosts, command, sigterm_relay
 from dectool.backends.mpi.job._execute import JobSpec, RankOptions
-from dectool.backends.mpi.job._handover import map_result
+from dectool.backends.mpi.job._exit_watchers import ParentWatch
 from dectool.backends.mpi.job._pipes import CHUNK
+from dectool.backends.mpi.job._shared_result import map_result
 from dectool.backends.mpi.job._streams import FrameStreams, RankFrame
-from dectool.backends.mpi.job._watch import ParentWatch
 from dectool.backends.mpi.job._worker import SIZE
 from dectool.backends.mpi.messages._records import RemoteObserver
 from dectool.communicator import Observer, Outcome, Settings

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import final
 
 from dectool.backends._interfaces import EVERY_INTERFACE, LOOPBACK, resolve_interface
-from dectool.backends.mpi.job import _invitations, _pmi
+from dectool.backends.mpi.job import _hub_address, _pmi
 from dectool.backends.mpi.job._hub import Hub, HubClient, Invitation
 from dectool.backends.mpi.job._libfabric import uses_wheel
 from dectool.backends.mpi.job._variables import inside_job, is_in_srun_shell, launcher_ends_job
@@ -143,14 +143,14 @@ class _HubExchange:
         is_one_node = os.environ.get("SLURM_STEP_NUM_NODES") == "1"
         self._hub = Hub(LOOPBACK if is_one_node else _find_interface(), size) if rank == 0 else None
         own_invitation = None if self._hub is None else self._hub.invitation
-        files = _invitations.list_files(step, is_one_node=is_one_node)
+        files = _hub_address.list_files(step, is_one_node=is_one_node)
         # Rank 0 passes the hub's address and secret (the invitation) through Slurm's PMI if there
         # is one, and else through files, which it removes once all ranks have connected.
         with ExitStack() as stack:
             if manager is not None:
-                invitation = _invitations.share_by_pmi(manager, own_invitation, deadline)
+                invitation = _hub_address.share_by_pmi(manager, own_invitation, deadline)
             elif own_invitation is not None:
-                stack.enter_context(_invitations.publish_in_files(files, own_invitation))
+                stack.enter_context(_hub_address.publish_in_files(files, own_invitation))
                 invitation = own_invitation
             else:
                 invitation = _await_invitation(files, rank, deadline)
@@ -191,14 +191,14 @@ def _find_interface() -> str:
 def _await_invitation(files: list[Path], rank: int, deadline: float) -> Invitation:
     """Return rank 0's invitation from a shared directory; print a hint if that takes long."""
     with suppress(TimeoutError):
-        return _invitations.await_in_files(files, min(deadline, time.monotonic() + _WARN_AFTER))
+        return _hub_address.await_in_files(files, min(deadline, time.monotonic() + _WARN_AFTER))
     folders = " or ".join(str(file.parent) for file in files)
     _report(
         rank,
         f"still waiting for rank 0 to leave its address in {folders}; if the nodes share none of "
         "these directories, or rank 0 cannot write there, pass --mpi=pmi2 to srun",
     )
-    return _invitations.await_in_files(files, deadline)
+    return _hub_address.await_in_files(files, deadline)
 
 
 def _explain(error: OSError, size: int, timeout: float) -> str:

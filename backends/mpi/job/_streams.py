@@ -26,7 +26,7 @@ from dectool.backends.mpi.job._pipes import (
     widen,
     write_some,
 )
-from dectool.backends.mpi.job._screen import OutputPrinter
+from dectool.backends.mpi.job._prefixed_output import OutputPrinter
 
 _BUFFER_BYTES = 1 << 20
 

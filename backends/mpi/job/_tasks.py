@@ -22,7 +22,7 @@ import numpy as np
 from dectool._utils._types import T
 from dectool._utils._unpickling import unpickle_result
 from dectool.backends._jobs._failure import error_of, failure_of
-from dectool.backends._jobs._pack import dumps
+from dectool.backends._jobs._pickling import dumps
 from dectool.backends.mpi.job import _pmi
 from dectool.backends.mpi.job._libfabric import uses_wheel
 from dectool.backends.mpi.messages._objects import broadcast

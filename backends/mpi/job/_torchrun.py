@@ -16,8 +16,8 @@ from datetime import timedelta
 from typing import Any, final
 
 from dectool.backends._interfaces import is_loopback, resolve_address
-from dectool.backends._jobs._meeting import meet_workers
 from dectool.backends._jobs._tcp_store import serve_tcp_store
+from dectool.backends._jobs._torchrun_attempt import meet_workers
 from dectool.backends.mpi.job import _pmi
 from dectool.backends.mpi.job._transports import is_on_one_machine
 from dectool.errors import BackendError

@@ -21,14 +21,13 @@ from typing import TYPE_CHECKING, Any, NoReturn, cast
 from dectool._utils._processes import end_with_parent
 from dectool._utils._unpickling import unpickle
 from dectool.backends._jobs._definitions import send_definitions_to_children
-from dectool.backends._jobs._endings import GraceExpired
+from dectool.backends._jobs._exit_states import GraceExpired
 from dectool.backends._jobs._failure import failure_of, pack_history
 from dectool.backends._jobs._global_settings import change_environment
-from dectool.backends._jobs._pack import dumps, unpack_job
-from dectool.backends.devices._choice import assign_before_mpi
+from dectool.backends._jobs._pickling import dumps, unpack_job
+from dectool.backends.devices._selection import assign_before_mpi
 from dectool.backends.mpi.job._execute import JobSpec, execute
 from dectool.backends.mpi.job._guard import SHOW_STACK, SIGNALS, Guard, find_relay
-from dectool.backends.mpi.job._handover import LARGE, share_result
 from dectool.backends.mpi.job._libfabric import load_mpi
 from dectool.backends.mpi.job._pipes import (
     CHUNK,
@@ -41,6 +40,7 @@ from dectool.backends.mpi.job._pipes import (
     encode_frame,
     write_all,
 )
+from dectool.backends.mpi.job._shared_result import LARGE, share_result
 from dectool.backends.mpi.job._variables import RANK_VARIABLES
 from dectool.backends.mpi.messages._objects import broadcast
 from dectool.communicator import _stop

@@ -25,7 +25,8 @@ import numpy as np
 
 from dectool._utils._greenlets import create_greenlet
 from dectool._utils._scopes import set_attribute
-from dectool.backends._jobs._endings import (
+from dectool.backends._jobs._deadlock_report import waiting
+from dectool.backends._jobs._exit_states import (
     GRACE,
     RETURNED,
     UNWOUND,
@@ -33,7 +34,6 @@ from dectool.backends._jobs._endings import (
     PeerFailed,
     StalledError,
 )
-from dectool.backends._jobs._report import waiting
 from dectool.backends.mpi.memory._rendezvous import GIVES_WAY, Rendezvous
 from dectool.backends.mpi.memory._shared_buffers import SharedBuffers
 from dectool.backends.mpi.messages import _wire
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from dectool.backends.devices._session import Session
     from dectool.backends.mpi.messages._stalls import StallWatch
     from dectool.backends.mpi.messages._stop_agreement import StopAgreement
-    from dectool.backends.mpi.operations._ledger import Ledger
+    from dectool.backends.mpi.operations._transfer_checks import Ledger
     from dectool.backends.mpi.windows._service import WindowService
 
 _SPINS = 2000

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from dectool.backends._jobs._endings import (
+from dectool.backends._jobs._exit_states import (
     RETURNED,
     UNWOUND,
 )
@@ -24,7 +24,7 @@ from dectool.backends.mpi.messages._receipts import (
 )
 from dectool.backends.mpi.messages._sends import SendQueue
 from dectool.communicator import Channel, Message
-from dectool.communicator._report import is_point_to_point
+from dectool.communicator._wait_report import is_point_to_point
 
 if TYPE_CHECKING:
     from mpi4py import MPI

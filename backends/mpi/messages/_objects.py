@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from dectool._utils._unpickling import unpickle
-from dectool.backends._jobs._pack import dumps
+from dectool.backends._jobs._pickling import dumps
 from dectool.backends.mpi.messages._engine import MPIEngine
 from dectool.backends.mpi.messages._wire import INLINE
 from dectool.communicator import Channel, Message

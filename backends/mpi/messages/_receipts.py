@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, final
 import greenlet
 
 from dectool.communicator import Channel, Pending
-from dectool.communicator._report import ANY_RANK
+from dectool.communicator._wait_report import ANY_RANK
 
 if TYPE_CHECKING:
     from dectool.backends.mpi.messages._mailbox import MPIMailbox

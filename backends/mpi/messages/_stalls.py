@@ -1,4 +1,4 @@
-"""When a rank of an MPI job is idle, for the proof of a deadlock (`backends/_jobs/_probe.py`).
+"""When a rank of an MPI job is idle, for `backends/_jobs/_deadlock_probe.py`.
 
 A rank that waits for its GPU takes no part in that proof. So a rank that waits at the end of its
 script also tells the others its step count, which the watchdog of their GPUs compares with theirs.
@@ -10,7 +10,7 @@ import functools
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, final
 
-from dectool.backends._jobs._probe import DeadlockProbe, IdleState, is_programs_thread
+from dectool.backends._jobs._deadlock_probe import DeadlockProbe, IdleState, is_programs_thread
 from dectool.backends.mpi.messages import _wire
 from dectool.backends.mpi.messages._progress_thread import threads_may_call
 from dectool.backends.mpi.messages._receipts import AnySourceReceipt, MPIReceipt

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from dectool._kernels import empty
-from dectool._kernels._room import empty_message
+from dectool._kernels._buffer_pool import empty_message
 from dectool._utils._types import Bytes
 from dectool._utils._unpickling import unpickle
 from dectool.communicator import Channel, Message

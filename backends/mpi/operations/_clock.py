@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from typing import Any, final
 
 from dectool._utils._scopes import set_attribute
-from dectool.backends._jobs._endings import PeerFailed
+from dectool.backends._jobs._exit_states import PeerFailed
 from dectool.backends._jobs._records import Alarm, WallClock
 from dectool.backends.mpi.messages._engine import MPIEngine
 from dectool.backends.mpi.messages._records import StepRecorder

@@ -25,14 +25,20 @@ from dectool._kernels import empty
 from dectool.backends.mpi.memory._rendezvous import ROOM
 from dectool.backends.mpi.messages import _wire
 from dectool.backends.mpi.messages._engine import MPIEngine
-from dectool.backends.mpi.operations import _order
-from dectool.backends.mpi.operations._meeting import RendezvousGroup, arrays_of
-from dectool.backends.mpi.operations._moves import Moves, Reduction, Rows, plan_of, rows_plan
-from dectool.backends.mpi.operations._small import Shapes, Small
+from dectool.backends.mpi.operations import _reduction_order
+from dectool.backends.mpi.operations._collective_plans import (
+    Moves,
+    Reduction,
+    Rows,
+    plan_of,
+    rows_plan,
+)
+from dectool.backends.mpi.operations._collective_steps import RendezvousGroup, arrays_of
+from dectool.backends.mpi.operations._small_collectives import Shapes, Small
 from dectool.communicator import Channel
 from dectool.communicator.arrays._digest import digest_numbers
+from dectool.communicator.arrays._half_precision import sum_dtypes
 from dectool.communicator.arrays._packing import Buffer, Layout, Phantom, Scratch
-from dectool.communicator.arrays._wide import sum_dtypes
 from dectool.communicator.operations import _rounds
 from dectool.communicator.operations._collectives import (
     divide_by_size,
@@ -300,7 +306,9 @@ class SharedMemoryCollectives:
         nbytes = sum(size for _, size in sends)
         plan: Moves | Reduction | None = None
         if _are_plain_arrays(buffers) if is_plain is None else is_plain:
-            segments = _order.segments(steps, [int(b.shape[-1]) for b in buffers], op is not None)
+            segments = _reduction_order.segments(
+                steps, [int(b.shape[-1]) for b in buffers], op is not None
+            )
             if segments is not None:
                 plan = plan_of(segments, self._rank, self._size, itemsizes, ROOM)
         # Ranks compare this digest to confirm that they have called the same operation.

@@ -1,8 +1,8 @@
 """Messages whose buffers are in device memory.
 
-With NCCL, the data move on a side stream that the program's stream waits for, and `_ledger.py`
-checks that the ranks agree. With CUDA IPC, a host message carries a handle to the data. Staged
-messages are copied to the host and sent as ordinary messages.
+With NCCL, the data move on a side stream that the program's stream waits for, and
+`_transfer_checks.py` checks that the ranks agree. With CUDA IPC, a host message carries a handle to
+the data. Staged messages are copied to the host and sent as ordinary messages.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from dectool.backends.devices._links import IPC, NCCL, STAGED, Links
 from dectool.backends.devices._streams import Branch, Streams
 from dectool.backends.mpi.messages._objects import post_object
 from dectool.backends.mpi.messages._receipts import DerivedReceipt, MPIReceipt
-from dectool.backends.mpi.operations._ledger import Ledger, announcement, mark_layout
+from dectool.backends.mpi.operations._transfer_checks import Ledger, announcement, mark_layout
 from dectool.communicator import Channel, Message, NeighborPlan, Pending, describe_channel
 from dectool.communicator.arrays._devices import MeanSpec, OnDevice, all_of_host
 from dectool.communicator.arrays._packing import Layout, Scratch, own, same_layout

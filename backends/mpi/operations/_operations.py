@@ -15,7 +15,7 @@ from typing import Any, ClassVar, Self, cast, final
 import numpy as np
 
 from dectool._kernels import empty_like
-from dectool._kernels._room import empty_message
+from dectool._kernels._buffer_pool import empty_message
 from dectool.backends.bulk._operations import StreamingOperations, is_large
 from dectool.backends.bulk._sending import Transfer
 from dectool.backends.devices._device import DeviceCollective
@@ -24,7 +24,6 @@ from dectool.backends.mpi.memory._shareable import shareable_like
 from dectool.backends.mpi.memory._shared_buffers import BUSY, WAITING, describe
 from dectool.backends.mpi.messages._engine import MPIEngine
 from dectool.backends.mpi.messages._receipts import MPIReceipt
-from dectool.backends.mpi.operations._arriving import ArrivingAverage
 from dectool.backends.mpi.operations._cliques import LARGE, CliqueAverage, is_in_clique
 from dectool.backends.mpi.operations._clock import MPIClock
 from dectool.backends.mpi.operations._collectives import (
@@ -33,6 +32,7 @@ from dectool.backends.mpi.operations._collectives import (
 )
 from dectool.backends.mpi.operations._in_place import NodeExchange, exchange_of
 from dectool.backends.mpi.operations._on_devices import DeviceMessages, poll_devices, stage
+from dectool.backends.mpi.operations._streaming_average import ArrivingAverage
 from dectool.backends.mpi.windows._store import MPIStore
 from dectool.communicator import Channel, Message, NeighborPlan, Pending
 from dectool.communicator.arrays._devices import MeanSpec, Targets, all_of_host, are_on_device

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from dectool._kernels import combine
 from dectool._utils._types import Array
-from dectool.backends.mpi.operations._order import Tree
+from dectool.backends.mpi.operations._reduction_order import Tree
 
 BLOCK = 1 << 17
 """Bytes reduced at a time, so that intermediate results stay in the cache."""

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
 
-from dectool._kernels._room import empty_message
+from dectool._kernels._buffer_pool import empty_message
 from dectool.backends.devices._device import HANDLE
 from dectool.backends.devices._ipc import room_for
 from dectool.backends.devices._session import Session

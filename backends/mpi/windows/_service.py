@@ -31,7 +31,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, final
 
 from dectool._utils._warnings import advise
-from dectool.backends._jobs._endings import GRACE, GraceExpired
+from dectool.backends._jobs._exit_states import GRACE, GraceExpired
 from dectool.backends.mpi.messages._engine import MPIEngine
 from dectool.backends.mpi.messages._progress_thread import NO_THREADS, threads_may_call
 from dectool.backends.mpi.messages._receipts import MPIReceipt

@@ -13,11 +13,11 @@ from dectool._utils._types import Array
 from dectool.algorithms import TorchAlgorithm
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems import Network, Problem
-from dectool.problems.objectives._among import among as restrict
+from dectool.problems.objectives._rank_subset import among as restrict
 from dectool.problems.torch._network import require_network
 
 if TYPE_CHECKING:
-    from dectool.problems.torch.rounds._judged import ModelJudge
+    from dectool.problems.torch.rounds._evaluated_model import ModelJudge
 
 
 class Judged(NamedTuple):
@@ -56,7 +56,7 @@ def create_judge(algorithm: Any, problem: Problem) -> ModelJudge | None:
     """Return what gives the judged model its buffers, if the ranks have models of their own."""
     if not isinstance(algorithm, TorchAlgorithm):
         return None
-    from dectool.problems.torch.rounds._judged import ModelJudge  # it imports PyTorch
+    from dectool.problems.torch.rounds._evaluated_model import ModelJudge  # it imports PyTorch
 
     return ModelJudge(algorithm, require_network(problem._source)._copies)
 

@@ -12,14 +12,14 @@ from typing import Any, NoReturn, cast, final
 
 import numpy as np
 
-from dectool._batched._stops import NotVectorized
+from dectool._batched._graph_breaks import NotVectorized
 from dectool._user_code._annotations import read_signature
 from dectool.communicator import Communicator, Operations
 from dectool.communicator.altered._access import alter
 from dectool.communicator.altered._alteration import Alteration
 from dectool.errors import ArgumentTypeError
 from dectool.sim.stacked._altered import AlteredRows
-from dectool.sim.stacked._by_rows import ByRows
+from dectool.sim.stacked._operations import ByRows
 
 _FORM = "a function (x, source, dest, step) that returns what dest receives when source sends x"
 

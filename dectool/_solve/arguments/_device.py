@@ -10,13 +10,13 @@ from contextlib import contextmanager
 from functools import cache, cached_property
 from typing import TYPE_CHECKING, Any, final
 
-from dectool._batched._stops import NotVectorized
+from dectool._batched._graph_breaks import NotVectorized
 from dectool._solve.arguments._offload import check_offload
 from dectool._utils._optional import require
 from dectool.communicator.arrays._devices import install, shares_device
 from dectool.errors import ArgumentError
 from dectool.problems import Problem
-from dectool.problems.objectives._absent import NoProblem
+from dectool.problems.objectives._no_problem import NoProblem
 
 if TYPE_CHECKING:
     from dectool._device_arrays._device import ArrayDevice
@@ -198,7 +198,7 @@ def check_problem(name: str, problem: Problem) -> None:
 
 def find_gpu(name: str) -> Any:
     """Return the ``torch.device`` of this process."""
-    from dectool.backends.devices._choice import read_local_rank
+    from dectool.backends.devices._selection import read_local_rank
 
     torch = require("torch", extra="torch", purpose=f"device={name!r}")
     if os.environ.get("DECTOOL_DEVICE", "cuda") != "cuda":  # a mock, whose arrays are CPU tensors

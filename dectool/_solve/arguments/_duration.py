@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, final
 
 from dectool._utils._checks import check_seconds
 from dectool._utils._origin import is_builtin
-from dectool.backends._table import backend_of
+from dectool.backends._registry import backend_of
 from dectool.errors import ArgumentError, LivelockError, UnsupportedOperation
 
 if TYPE_CHECKING:

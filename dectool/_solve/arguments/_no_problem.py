@@ -8,7 +8,7 @@ import numpy as np
 
 from dectool._solve.arguments._checkpoint import read_resume
 from dectool.errors import ArgumentError
-from dectool.problems.objectives._absent import NoProblem
+from dectool.problems.objectives._no_problem import NoProblem
 from dectool.topology import as_schedule
 
 

@@ -9,11 +9,11 @@ from typing import Any
 import numpy as np
 
 from dectool._device_arrays._placement import leave_device
-from dectool._solve._streams import SideStreams
+from dectool._solve._rng_positions import SideStreams
 from dectool._user_code._caches import check_caches, holds_caches
 from dectool._utils._origin import is_builtin
 from dectool._utils._unpickling import unpickle_result
-from dectool.backends._jobs._pack import dumps
+from dectool.backends._jobs._pickling import dumps
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError
 from dectool.problems import Network, Problem

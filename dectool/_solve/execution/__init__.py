@@ -2,13 +2,13 @@
 
 The docstring of ``_vectorizer`` describes the paths. On "stacked", ``_execute`` calls its
 ``try_plans``, and then ``fall_back`` tries lockstep and "per rank". During an attempt, the step's
-arrays are read-only, and ``_rewind`` restores its other data if the run starts over. With a
-device, the first attempts keep the state there, unless ``_doubts`` declines the code. If they stop,
-the same paths follow with the state on the host, or with ``offload=False`` an error.
+arrays are read-only, and ``_rollback`` restores its other data if the run starts over. With a
+device, the first attempts keep the state there, unless ``_device_support`` declines the code. If
+they stop, the same paths follow with the state on the host, or with ``offload=False`` an error.
 
 Other backends run "per rank", with one exception. The paths "vectorized", "batched" and "indexed"
 also serve a ``channel`` (``sim/stacked/_altered``) and randomly lost messages
-(``sim/stacked/_lossy``), the latter even on "sim". ``arguments/_losses`` decides which faults
+(``sim/stacked/_lossy``), the latter even on "sim". ``arguments/_message_loss`` decides which faults
 qualify, and requires ``missing="self"``. ``run_like_sim`` has the conditions on the code, such as
 having no side effects.
 
@@ -25,6 +25,6 @@ On real processes:
 - ``backends/mpi/messages/_records`` moves them in blocks, and then restores each rank's lead, so
   the recorded time still includes the waits for stragglers.
 - ``_signals`` leads the ranks to a common step after a signal, and saves it.
-- ``_tasks`` compares what the tasks of ``mpiexec`` or ``srun`` have built. ``_studies/_in_job``
-  finds out whether they share a study.
+- ``_tasks`` compares what the tasks of ``mpiexec`` or ``srun`` have built.
+  ``_studies/_launcher_tasks`` finds out whether they share a study.
 """

@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
 
-from dectool._batched._stops import NotVectorized
+from dectool._batched._graph_breaks import NotVectorized
 from dectool._batched._values import Batched
 from dectool._solve.execution._reporter import FIRST_REPORTS
 from dectool._user_code._changes import Holder, list_changes, take_snapshot
-from dectool._user_code._uses import Uses
+from dectool._user_code._unread_variables import Uses
 from dectool._utils._scopes import set_attribute
 from dectool._utils._warnings import Advice, warn
 from dectool.algorithms import Algorithm

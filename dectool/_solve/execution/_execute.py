@@ -20,17 +20,17 @@ from typing import TYPE_CHECKING, Any, NamedTuple, final
 from weakref import WeakKeyDictionary
 
 from dectool._batched._batchable import check_batchable
-from dectool._batched._stops import Mismatch, NotVectorized
+from dectool._batched._graph_breaks import Mismatch, NotVectorized
 from dectool._batched._values import is_refused_write
 from dectool._runtime._simulation_lock import other_threads
-from dectool._solve._streams import name_saved
+from dectool._solve._rng_positions import name_saved
 from dectool._solve.arguments._device import DeviceError, is_out_of_memory
 from dectool._solve.arguments._offload import describe_full_gpu
 from dectool._solve.execution._attributes import SharedVariables, watch_attributes
-from dectool._solve.execution._doubts import check_for_device
-from dectool._solve.execution._rewind import CallbackCheck, rewind_on_stop
+from dectool._solve.execution._device_support import check_for_device
+from dectool._solve.execution._rollback import CallbackCheck, rewind_on_stop
+from dectool._solve.records._iterate_rows import LARGE
 from dectool._solve.records._recorder import Conclusion, HistoryRecorder
-from dectool._solve.records._rows import LARGE
 from dectool._user_code._effects import is_stateless, protect_arrays
 from dectool._user_code._generators import USE_RNG
 from dectool._user_code._global_generators import global_states, set_global_states
@@ -40,8 +40,8 @@ from dectool._user_code._walk import find_reachable, list_names
 from dectool._utils._origin import is_builtin
 from dectool._utils._warnings import Advice, warn
 from dectool._vectorizer._budget import Retries
+from dectool._vectorizer._captured_constants import HeldData, find_held_data
 from dectool._vectorizer._fallbacks import note_hidden
-from dectool._vectorizer._held import HeldData, find_held_data
 from dectool._vectorizer._plans import Plan, try_plans
 from dectool._vectorizer._rank_axis import note_rank_axis
 from dectool._vectorizer._vectorize import (

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
 
-from dectool._batched._stops import NotVectorized
+from dectool._batched._graph_breaks import NotVectorized
 from dectool._user_code._vectorized import is_vectorized
 from dectool._utils._origin import is_builtin
 from dectool._vectorizer._idle_rows import IdleRows

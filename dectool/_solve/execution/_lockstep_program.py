@@ -8,8 +8,8 @@ from typing import Any, final
 
 import numpy as np
 
-from dectool._batched._stops import NotVectorized
-from dectool._solve._streams import UNUSED, Draws, save_streams
+from dectool._batched._graph_breaks import NotVectorized
+from dectool._solve._rng_positions import UNUSED, Draws, save_streams
 from dectool._solve._timing import restore_timing
 from dectool._solve.arguments._start import select_start
 from dectool._solve.execution._program import Program, bind_hyperparameters
@@ -19,7 +19,7 @@ from dectool._vectorizer._lockstep_rank import RankCommunicator, RankOracle
 from dectool.algorithms import State
 from dectool.algorithms._states import gather, list_common
 from dectool.communicator import Communicator, _ambient
-from dectool.communicator._exchanges import ExchangeLog
+from dectool.communicator._round_counts import ExchangeLog
 from dectool.communicator._used_graphs import UsedGraphs
 
 

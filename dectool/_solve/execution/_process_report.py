@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, cast, final
 
 from dectool._device_arrays._placement import to_host
 from dectool._display._job_log import log_line
-from dectool._solve._probes import REMEDY
+from dectool._solve._signatures import REMEDY
 from dectool._solve.execution._history_size import HistorySize, count_bytes
 from dectool._solve.execution._reporter import Reporter
 from dectool._solve.execution._signals import SaveOnSignal

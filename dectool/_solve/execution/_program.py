@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
 
-from dectool._batched._stops import NotVectorized
+from dectool._batched._graph_breaks import NotVectorized
 from dectool._device_arrays._placement import leave_device
-from dectool._solve._streams import (
+from dectool._solve._rng_positions import (
     Draws,
     name_saved,
     rejoin_streams,
@@ -38,7 +38,7 @@ from dectool._solve.arguments._start import (
     select_start,
 )
 from dectool._solve.execution._attributes import Instances
-from dectool._solve.execution._doubts import are_loops_slower
+from dectool._solve.execution._device_support import are_loops_slower
 from dectool._solve.execution._equal_copies import EqualCopies
 from dectool._solve.execution._handles import WindowTracker, refuse_lost_handles
 from dectool._solve.execution._imperfect import ImperfectSteps
@@ -79,9 +79,9 @@ from dectool.topology.schedules._links import Links, find_links
 if TYPE_CHECKING:
     from dectool._device_arrays._device import ArrayDevice
     from dectool._solve.arguments._channel import UsersChannel
-    from dectool._solve.arguments._losses import RandomLosses
+    from dectool._solve.arguments._message_loss import RandomLosses
     from dectool._solve.execution._deferred_interrupt import DeferredInterrupt
-    from dectool._solve.execution._kept_state import KeptState
+    from dectool._solve.execution._local_state import KeptState
     from dectool._solve.records._recorder import HistoryRecorder
     from dectool.communicator import Communicator
     from dectool.history import History

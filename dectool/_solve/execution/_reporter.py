@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, cast, final
 
 import numpy as np
 
+from dectool._batched._graph_breaks import NotVectorized
 from dectool._batched._rules import share
-from dectool._batched._stops import NotVectorized
 from dectool._batched._values import Batched, stacked
 from dectool._device_arrays._placement import is_device_array, map_arrays, to_host
 from dectool._solve._inputs import (
@@ -25,13 +25,13 @@ from dectool._solve._inputs import (
     list_probes,
     merge_files,
 )
-from dectool._solve._streams import Draws, list_streams
+from dectool._solve._rng_positions import Draws, list_streams
 from dectool._solve.arguments._among import create_judge
 from dectool._solve.arguments._checkpoint import describe_unsaved
 from dectool._solve.arguments._memory import check_fits
 from dectool._solve.execution._handles import WindowTracker, name_handles
-from dectool._solve.execution._proof import Proof, Verdict
-from dectool._solve.records._fields import LazyFields
+from dectool._solve.execution._round_trip import Proof, Verdict
+from dectool._solve.records._lazy_state import LazyFields
 from dectool._solve.records._report import Report
 from dectool._user_code._files import ReadFiles
 from dectool._utils._origin import is_builtin
@@ -44,7 +44,7 @@ from dectool._vectorizer._vectorize import (
 from dectool.algorithms import State
 from dectool.algorithms._rank_states import RankStates, find_layout
 from dectool.algorithms._states import is_plain, snapshot
-from dectool.communicator._exchanges import ExchangeLog
+from dectool.communicator._round_counts import ExchangeLog
 from dectool.errors import ArgumentError
 
 if TYPE_CHECKING:

@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Any, final
 
 from dectool._runtime._arguments import check_timeout, checked_variables
 from dectool._runtime._launcher_tasks import may_be_task
-from dectool._solve._probes import differ, probe_graphs, probe_shards, project
+from dectool._solve._signatures import differ, probe_graphs, probe_shards, project
 from dectool._solve.arguments._checkpoint import is_missing, read_resume
 from dectool._utils._text import listing
 from dectool._utils._types import Array, T
 from dectool.communicator import Settings
 from dectool.errors import ArgumentError
-from dectool.problems.objectives._absent import NoProblem
+from dectool.problems.objectives._no_problem import NoProblem
 
 if TYPE_CHECKING:
     from dectool._solve.execution._program import Program

@@ -212,7 +212,7 @@ class _Pilot:
         return trend
 
     def _run(self, algorithm: Algorithm, **options: Any) -> History:
-        from dectool._solve.pilot._unnoticed import hide_effects
+        from dectool._solve.pilot._silenced_run import hide_effects
 
         own_problem = self.problem if self.problem._has_own_code else None
         with hide_effects((algorithm, own_problem, self.topology)):

@@ -8,7 +8,7 @@ Each rank sends a ``Report`` to one process::
 
 A report has x and the costs. It has the whole state only if the run may end or be saved there, or
 if a metric reads it. On "stacked", most records skip the report, and a metric copies only the
-fields that it reads (``_fields``). On "sim", equal arrays in reports exist once
+fields that it reads (``_lazy_state``). On "sim", equal arrays in reports exist once
 (``execution/_equal_copies``), and a rank that is far ahead waits at its record (``holds_back``).
 
 The recorder outlives a fallback other than that of a spot check, so metrics see each record once.
@@ -17,7 +17,7 @@ An exception in the monitor ends the run as a stop rule does, and ``solve`` rais
 **Meters.** Which one measures the iterates depends on where they are:
 
 - ``_meter``: in one process, as usual. It measures blocks of records.
-- ``_rows``: those of a large ``Network``, in the arrays that the ranks have reported.
+- ``_iterate_rows``: those of a large ``Network``, in the arrays that the ranks have reported.
 - ``_device_meter``: on one GPU that has the state of all ranks.
 - ``_shard_meter``: in processes with GPUs, their own shards or ``gather=False``. Each rank measures
   itself, and collectives combine the numbers.
@@ -32,6 +32,6 @@ change the iterates (``_sampler``). ``execution/_handles`` infers which window h
 
 **On MPI**, only rank 0 has the recorder. It sends each rank its starting state, and returns only
 the history. With ``gather=False``, each rank keeps its state and writes its part of a checkpoint
-(``execution/_kept_state``). The recorder then gets only numbers, the mean and the names of the
+(``execution/_local_state``). The recorder then gets only numbers, the mean and the names of the
 parts.
 """

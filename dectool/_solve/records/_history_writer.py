@@ -9,7 +9,7 @@ from typing import final
 
 from dectool._history_file import list_parts, write_history
 from dectool._io._atomic import remove_drafts, sync_directory
-from dectool._io._parts import (
+from dectool._io._checkpoint_parts import (
     await_parts,
     link_parts,
     list_leftovers,

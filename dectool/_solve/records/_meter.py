@@ -17,7 +17,7 @@ from typing import Any, final
 import numpy as np
 
 from dectool._solve.arguments._among import Judged
-from dectool._solve.records._rows import Rows
+from dectool._solve.records._iterate_rows import Rows
 from dectool._utils._types import Array
 from dectool.metrics import _has_own_gap, _measure_means, _measure_spread
 from dectool.problems import Problem

@@ -16,7 +16,7 @@ import numpy as np
 
 from dectool._display._live_curve import LiveCurve
 from dectool._history_columns import main_column
-from dectool._solve._streams import SideStreams
+from dectool._solve._rng_positions import SideStreams
 from dectool._solve.records._records import Records
 from dectool.history import History
 

@@ -16,7 +16,7 @@ import numpy as np
 from dectool._device_arrays._placement import is_device_array, map_arrays, to_host
 from dectool._display._job_log import log_line
 from dectool._history_file import read_part
-from dectool._kernels._room import clear_caches
+from dectool._kernels._buffer_pool import clear_caches
 from dectool._solve._identity import Identity
 from dectool._solve._inputs import InputFiles, find_inputs
 from dectool._solve._timing import gather_timing
@@ -27,16 +27,16 @@ from dectool._solve.arguments._checkpoint import (
 )
 from dectool._solve.arguments._duration import Duration
 from dectool._solve.records._costs import Costs, Counts, Total
-from dectool._solve.records._doubts import list_doubts
 from dectool._solve.records._history_writer import HistoryWriter
 from dectool._solve.records._interrupt import attach_history
+from dectool._solve.records._iterate_rows import LARGE, Rows
 from dectool._solve.records._monitor import Numbered, RecordFeed
 from dectool._solve.records._record_file import RecordFile
 from dectool._solve.records._records import Records
 from dectool._solve.records._report import Reports
-from dectool._solve.records._rows import LARGE, Rows
 from dectool._solve.records._sampler import RunSampler
 from dectool._solve.records._timer import RecordTimer
+from dectool._solve.records._warnings import list_doubts
 from dectool._utils._memory import release_free_memory
 from dectool._utils._warnings import Advice, warn
 from dectool.algorithms import Needs

@@ -23,10 +23,10 @@ from dectool._solve.arguments._start import find_previous
 from dectool._solve.records._costs import COSTS
 from dectool._solve.records._device_meter import DeviceMeter
 from dectool._solve.records._divergence import Scales, find_far_away, find_growth
-from dectool._solve.records._fields import LazyFields, call_with_state
+from dectool._solve.records._iterate_rows import LARGE, Rows
+from dectool._solve.records._lazy_state import LazyFields, call_with_state
 from dectool._solve.records._meter import Columns, Meter, join_columns
 from dectool._solve.records._report import Reports
-from dectool._solve.records._rows import LARGE, Rows
 from dectool._solve.records._shard_meter import Summary
 from dectool._solve.records._side_effects import SideEffectCheck
 from dectool._utils._types import Array
@@ -42,10 +42,10 @@ from dectool.metrics import (
     _widen,
 )
 from dectool.problems import Problem
-from dectool.problems.torch._judging import judged_model
+from dectool.problems.torch._evaluated_state import judged_model
 
 if TYPE_CHECKING:
-    from dectool.problems.torch.rounds._judged import JudgedModel, ModelJudge
+    from dectool.problems.torch.rounds._evaluated_model import JudgedModel, ModelJudge
 
 
 _MANY = 1 << 18

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, final
 
 import numpy as np
 
-from dectool._solve._streams import UNUSED
+from dectool._solve._rng_positions import UNUSED
 from dectool._solve._timing import Timing
 from dectool.algorithms._rank_states import Layout, RankStates
 from dectool.algorithms._states import ByRank, gather, list_common

@@ -16,27 +16,27 @@ import numpy as np
 
 from dectool._device_arrays._placement import current_device, to_host
 from dectool._kernels import empty
-from dectool._kernels._room import clear_caches
-from dectool._solve._streams import SideStreams
+from dectool._kernels._buffer_pool import clear_caches
+from dectool._solve._rng_positions import SideStreams
 from dectool._solve.records._divergence import Scales
 from dectool._solve.records._side_effects import SideEffectCheck
 from dectool._utils._unpickling import unpickle
-from dectool.communicator._exchanges import ExchangeLog
+from dectool.communicator._round_counts import ExchangeLog
 from dectool.communicator.altered._access import unaltered
 from dectool.communicator.operations._rounds import SMALL, choose_allreduce
 from dectool.metrics import AGAINST_OPTIMUM, _find_worst, _list_origins, _widen
 from dectool.problems import Among, Composite
 from dectool.problems.objectives._on_demand import OnDemand
-from dectool.problems.torch._judging import judged_model
+from dectool.problems.torch._evaluated_state import judged_model
 
 if TYPE_CHECKING:
     from dectool._device_arrays._device import ArrayDevice
-    from dectool._solve._probes import Objective
+    from dectool._solve._signatures import Objective
     from dectool._solve.arguments._among import Judged
     from dectool.backends._jobs._records import WallClock
     from dectool.communicator import Communicator
     from dectool.problems import Problem
-    from dectool.problems.torch.rounds._judged import Extras, JudgedModel, ModelJudge
+    from dectool.problems.torch.rounds._evaluated_model import Extras, JudgedModel, ModelJudge
 
 
 _LARGE = 1 << 18

@@ -12,7 +12,7 @@ from dectool._user_code._changes import (
     list_changes,
     take_problem_snapshot,
 )
-from dectool._user_code._uses import Uses
+from dectool._user_code._unread_variables import Uses
 from dectool._utils._types import T
 from dectool.problems import Problem
 from dectool.problems._overrides import overrides

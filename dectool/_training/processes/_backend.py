@@ -19,7 +19,7 @@ def run_simulated(program: Callable[..., Any], args: Sequence[Any], settings: Se
     """
     if start_method() == "fork":
         return run_processes(program, args, settings)
-    from dectool.backends._jobs._pack import pack_job, unpack_job
+    from dectool.backends._jobs._pickling import pack_job, unpack_job
     from dectool.backends._jobs._workers import find_changes
 
     job = (program, args, settings)

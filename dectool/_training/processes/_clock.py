@@ -15,7 +15,7 @@ from typing import Any, ClassVar, Self, cast, final
 
 from dectool._gpu_work import StepLaunches
 from dectool._training.processes._lookahead import Lookahead
-from dectool._training.processes._peer import ClockState, Proxy, RankPeer, call_method
+from dectool._training.processes._remote_calls import ClockState, Proxy, RankPeer, call_method
 from dectool.communicator import Pending, Settings
 from dectool.communicator._timeline import Number, Stamp
 from dectool.communicator.arrays._layout import is_meta
@@ -25,7 +25,7 @@ from dectool.sim._calibrated import CollectiveClock
 from dectool.sim._operations import SimClock, SimOperations
 from dectool.sim.compute import _ComputeTimes
 from dectool.sim.fabric._calibration import compressor_name
-from dectool.sim.fabric._meetings import CollectiveCall
+from dectool.sim.fabric._collective_calls import CollectiveCall
 
 
 @final

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, final
 
-from dectool._training.processes._shared_file import Block
+from dectool._training.processes._shared_file import Allocation
 from dectool.communicator.arrays._devices import OnDevice, device_arrays
 
 
@@ -41,11 +41,13 @@ class DeviceMemory:
         self.flush = flush
         self._unused: defaultdict[int, list[DeviceOffset]] = defaultdict(list)
 
-    def allocate(self, nbytes: int) -> Block:
+    def allocate(self, nbytes: int) -> Allocation:
         """Return a block of at least some bytes."""
         size = self._memory.round_up(nbytes)
         unused = self._unused[size]
-        return Block(unused.pop() if unused else DeviceOffset(self._memory.share(size)), unused)
+        return Allocation(
+            unused.pop() if unused else DeviceOffset(self._memory.share(size)), unused
+        )
 
     def empty(self, shape: tuple[int, ...], dtype: str) -> OnDevice:
         """Return an uninitialized buffer of this process."""

@@ -20,7 +20,13 @@ from typing import Any, final
 import greenlet
 
 from dectool._training.processes._output import OutputRelay
-from dectool._training.processes._peer import ClockState, ConnectionClosed, Endpoint, Header, Proxy
+from dectool._training.processes._remote_calls import (
+    ClockState,
+    ConnectionClosed,
+    Endpoint,
+    Header,
+    Proxy,
+)
 from dectool._utils._unpickling import create_unpickler
 
 _QUIET = 0.2

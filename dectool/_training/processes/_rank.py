@@ -16,9 +16,9 @@ from dectool._training.processes import _values
 from dectool._training.processes._clock import RemoteClock
 from dectool._training.processes._dataflow import trace_rounds
 from dectool._training.processes._device_memory import DeviceMemory, DeviceOffset
-from dectool._training.processes._peer import Proxy, Reference, call_method
+from dectool._training.processes._proxy import Entry
+from dectool._training.processes._remote_calls import Proxy, Reference, call_method
 from dectool._training.processes._shared_file import SharedFile
-from dectool._training.processes._stand_in import Entry
 from dectool.communicator import Channel, Message, NeighborPlan, Pending
 from dectool.communicator.arrays._devices import MOVED, are_on_device
 from dectool.communicator.arrays._packing import Buffer, Layout, pack

@@ -39,7 +39,7 @@ def create_file() -> int:
 
 
 @final
-class Block:
+class Allocation:
     """A part of shared memory that one process writes, and reuses once this object is deleted.
 
     Attributes:
@@ -68,20 +68,20 @@ class SharedFile:
         self._descriptor = descriptor
         self._unused: defaultdict[int, list[int]] = defaultdict(list)
 
-    def allocate(self, nbytes: int) -> Block:
+    def allocate(self, nbytes: int) -> Allocation:
         """Return a block of at least some bytes; only what is written takes memory."""
         # Few sizes, so that messages of varying size find blocks to reuse.
         size = max(_SMALLEST, 1 << (nbytes - 1).bit_length())
         unused = self._unused[size]
         if unused:
-            return Block(unused.pop(), unused)
+            return Allocation(unused.pop(), unused)
         if size >= _LARGE:  # the sizes have changed, as after the first broadcast of a model
             self._release_unused()
         with self.lock(0):  # the first bytes belong to no block
             offset = max(_SMALLEST, os.fstat(self._descriptor).st_size)
             with _explain_errors():
                 os.ftruncate(self._descriptor, offset + size)
-        return Block(offset, unused)
+        return Allocation(offset, unused)
 
     def _release_unused(self) -> None:
         """Give the memory of large, unused blocks back to the system, where that is possible."""

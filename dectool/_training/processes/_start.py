@@ -24,10 +24,10 @@ from typing import Any, cast, final
 
 from dectool._training.processes._clock import RemoteClock, describe_clock
 from dectool._training.processes._dispatch import Dispatcher, SimulatorPeer
-from dectool._training.processes._peer import ClockState, ConnectionClosed, Proxy, RankPeer
+from dectool._training.processes._proxy import Exchange, Expectation, StandIn
 from dectool._training.processes._rank import FaultyRemoteOperations, RemoteOperations
+from dectool._training.processes._remote_calls import ClockState, ConnectionClosed, Proxy, RankPeer
 from dectool._training.processes._shared_file import SharedFile, create_file
-from dectool._training.processes._stand_in import Exchange, Expectation, StandIn
 from dectool._training.processes._values import Lease
 from dectool._utils._cores import simulation_cores
 from dectool._utils._memory import available_bytes, resident_bytes

@@ -9,8 +9,8 @@ import numpy as np
 
 from dectool._kernels import combine
 from dectool._training.processes._dataflow import COMBINE, Dataflow, Piece
-from dectool._training.processes._peer import Reference
-from dectool._training.processes._shared_file import Block, SharedFile
+from dectool._training.processes._remote_calls import Reference
+from dectool._training.processes._shared_file import Allocation, SharedFile
 from dectool.communicator import Message
 from dectool.communicator.arrays._devices import is_on_device
 from dectool.sim.stacked._on_device import list_sizes
@@ -26,7 +26,7 @@ Memory = Any
 class Lease:
     """Keeps a rank from reusing some blocks until the simulator and all readers have dropped it."""
 
-    def __init__(self, blocks: Sequence[Block]) -> None:
+    def __init__(self, blocks: Sequence[Allocation]) -> None:
         self.blocks = Reference(blocks)
 
 
@@ -47,7 +47,7 @@ class Parcel(Message):
     lease: Lease
 
 
-def write_arrays(memory: Memory, arrays: Sequence[Any]) -> list[Block]:
+def write_arrays(memory: Memory, arrays: Sequence[Any]) -> list[Allocation]:
     """Copy each array into a new block."""
     blocks = [memory.allocate(array.nbytes) for array in arrays]
     for block, array in zip(blocks, arrays, strict=True):

@@ -5,7 +5,7 @@ will get, its steps are *dry*: they train nothing, and the rank is alone in coll
 modules keep such steps harmless and cheap:
 
 - ``_file_routes`` sends the script's calls on files to ``_dry_files``, which keeps their changes in
-  an ``_overlay`` and hides ``_torn`` checkpoints; ``_databases`` copies SQLite files there;
+  an ``_overlay`` and hides a ``_partial_checkpoint``; ``_databases`` copies SQLite files there;
 - ``_earlier_versions`` keeps the files that the script overwrites outside of its dry steps;
 - ``_collectives`` repeats what a root has sent;
 - ``_dry_batches`` skips the loading of data, and ``_cached_forward`` the model's computation;

@@ -22,7 +22,7 @@ from dectool._training import _torch_compat
 from dectool._training._tensors import find_leaves
 from dectool._training._training_events import subscribe_to_backward
 from dectool.communicator import Communicator
-from dectool.communicator.operations._site import find_loop
+from dectool.communicator.operations._restart_interface import find_loop
 
 _CYCLE = r"itertools\.cycle\b|from itertools import .*\bcycle\b"
 

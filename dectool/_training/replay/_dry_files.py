@@ -37,7 +37,7 @@ from typing import IO, Any, final
 
 from dectool._training.replay._earlier_versions import versions
 from dectool._training.replay._overlay import Entry, Overlay, PathArg, is_below
-from dectool._training.replay._torn import is_torn
+from dectool._training.replay._partial_checkpoint import is_torn
 
 _WRITES = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 _EMPTIES = os.O_CREAT | os.O_TRUNC

@@ -24,7 +24,7 @@ from dectool.sim._scaled import count_narrow
 from dectool.sim._start import REQUESTED_LOG
 from dectool.sim._task import Task
 from dectool.sim.fabric._calibration import compressor_name
-from dectool.sim.fabric._meetings import CollectiveCall
+from dectool.sim.fabric._collective_calls import CollectiveCall
 
 SIMULATOR_PACKAGES = (
     "dectool.communicator.",

@@ -19,7 +19,7 @@ from dectool.sim._engine import Engine
 from dectool.sim._operations import SimOperations
 from dectool.sim._task import Task
 from dectool.sim.compute import ComputeModel, _ComputeTimes
-from dectool.sim.fabric._meetings import CollectiveCall
+from dectool.sim.fabric._collective_calls import CollectiveCall
 from dectool.sim.network import AlphaBeta, NetworkModel
 
 

@@ -12,7 +12,7 @@ from dectool._utils._text import duration as format_duration, format_rate, listi
 from dectool.sim import AlphaBeta, ComputeModel, Constant, NetworkModel
 
 if TYPE_CHECKING:
-    from dectool._training.studies._training import RunEnvironment
+    from dectool._training.studies._study import RunEnvironment
 
 
 def list_premises(places: Sequence[RunEnvironment], *, is_script: bool, large: bool) -> list[str]:

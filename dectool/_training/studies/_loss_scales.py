@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from dectool.comparison import Run
-from dectool.comparison.verdict._scales import name_setting
+from dectool.comparison.verdict._loss_scales import name_setting
 
 _TOLERANCE = 0.01
 """Relative error of a ratio of first losses, which allows for rounding in half precision."""

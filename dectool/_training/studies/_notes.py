@@ -17,7 +17,7 @@ from dectool.optim._traits import ASYNCHRONY, OTHER
 from dectool.optim.strategies._from_algorithm import as_strategy
 
 if TYPE_CHECKING:
-    from dectool._training.studies._training import StrategyEntry
+    from dectool._training.studies._study import StrategyEntry
 
 
 def describe_retiming(finished: Sequence[tuple[Run, Outcome]]) -> Iterator[str]:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from dectool._training.studies._session import Key, Request, StudySession
+from dectool._training.studies._session import Key, RunRequest, StudySession
 from dectool.comparison import Ranking, Run, Standing, _run
 from dectool.comparison._quality import AS_GOOD, UNDECIDED
 from dectool.comparison._significance import BETTER, WORSE
@@ -19,7 +19,7 @@ from dectool.errors import ArgumentError
 from dectool.optim.strategies._from_algorithm import as_strategy
 
 if TYPE_CHECKING:
-    from dectool._training.studies._training import StrategyEntry
+    from dectool._training.studies._study import StrategyEntry
 
 _SEEDS = (5, 8)
 """Numbers of seeds to which an undecided strategy is extended."""
@@ -55,10 +55,10 @@ def make_runs(session: StudySession) -> None:
         session.train(requests)
 
 
-def _list_requests(session: StudySession, seeds: Sequence[int]) -> list[Request]:
+def _list_requests(session: StudySession, seeds: Sequence[int]) -> list[RunRequest]:
     # Seed by seed, so that an interrupted study has some result for each strategy.
     pairs = itertools.product(seeds, session.settings)
-    return [Request(key, seed, session.get_length(key)) for seed, key in pairs]
+    return [RunRequest(key, seed, session.get_length(key)) for seed, key in pairs]
 
 
 def _start_baseline(session: StudySession) -> None:
@@ -92,7 +92,7 @@ def _find_deficit(ranking: Ranking, run: Run, base: Standing) -> float:
 # -- longer runs and more seeds --------------------------------------------------------------------
 
 
-def _extend(session: StudySession) -> Iterator[Request]:
+def _extend(session: StudySession) -> Iterator[RunRequest]:
     """Yield the next runs of each strategy that could still change the answer."""
     ranking = session.compare().ranking()
     for judge in _list_judges(ranking):
@@ -111,23 +111,23 @@ def _extend(session: StudySession) -> Iterator[Request]:
                 yield from seeds
 
 
-def _add_seeds(session: StudySession, standing: Standing, base: Standing) -> Iterator[Request]:
+def _add_seeds(session: StudySession, standing: Standing, base: Standing) -> Iterator[RunRequest]:
     count = next((count for count in _SEEDS if count > len(standing.runs)), 0)
     for seed, own in itertools.product(range(count), (base, standing)):
-        request = Request(own.runs[0].key, seed, own.runs[0].length)
+        request = RunRequest(own.runs[0].key, seed, own.runs[0].length)
         if request not in session.done:
             yield request
 
 
 def _lengthen(
     session: StudySession, ranking: Ranking, judge: WholeRunJudge, standing: Standing
-) -> list[Request]:
+) -> list[RunRequest]:
     """Return the next longer run with one seed or, if that ends as well, with the other seeds."""
     key = standing.runs[0].key
     seeds = session.study.seeds
     if session.own_length is None or not standing.length:
         return []
-    own = session.done[Request(key, seeds[0], session.study.steps)]
+    own = session.done[RunRequest(key, seeds[0], session.study.steps)]
     if own.status != "completed":
         return []
     # One seed stands for all, so its own luck is taken out.
@@ -138,7 +138,7 @@ def _lengthen(
     limit = standing.length * judge.find_time_limit() / standing.time
     reason = "a longer run loses its lead"
     for length in _list_lengths(session, own, ranking.metric, standing.length, limit):
-        if (request := Request(key, seeds[0], length)) not in session.done:
+        if (request := RunRequest(key, seeds[0], length)) not in session.done:
             return [request]
         run = session.done[request]
         if run.status != "completed":
@@ -156,7 +156,7 @@ def _lengthen(
             length + 1 > limit and deficit <= judge.margin
         ):
             session.lengths[key] = length
-            return [Request(key, seed, length) for seed in seeds]
+            return [RunRequest(key, seed, length) for seed in seeds]
         if length >= 2 * standing.length and deficit >= _find_deficit(
             ranking, previous, judge._base
         ):
@@ -187,7 +187,7 @@ def _list_lengths(
 # -- equal time ------------------------------------------------------------------------------------
 
 
-def _complete_own_length(session: StudySession) -> Iterator[Request]:
+def _complete_own_length(session: StudySession) -> Iterator[RunRequest]:
     """Yield the other seeds of the user's length for each faster strategy that may end as well.
 
     The run of equal time takes more steps, in which it may overfit.
@@ -200,7 +200,7 @@ def _complete_own_length(session: StudySession) -> Iterator[Request]:
         base = judge._base
         best: dict[Key, tuple[float, Key]] = {}
         for key in session.lengths:
-            probe = session.done[Request(key, study.seeds[0], study.steps)]
+            probe = session.done[RunRequest(key, study.seeds[0], study.steps)]
             is_here = (probe.network, probe.compute) == (base.network, base.compute)
             if not is_here or probe.algorithm == _run.CONTROL:
                 continue
@@ -211,7 +211,7 @@ def _complete_own_length(session: StudySession) -> Iterator[Request]:
             ):
                 best[key[:2]] = min(best.get(key[:2], (deficit, key)), (deficit, key))
         for _, key in best.values():
-            yield from (Request(key, seed, study.steps) for seed in study.seeds)
+            yield from (RunRequest(key, seed, study.steps) for seed in study.seeds)
 
 
 def _equalize(session: StudySession, probes: Sequence[Run]) -> dict[Key, int]:

@@ -20,7 +20,7 @@ from dectool.comparison._quality import find_sign
 from dectool.errors import ArgumentError
 
 if TYPE_CHECKING:
-    from dectool._training.studies._training import RunEnvironment, StrategyEntry, Study
+    from dectool._training.studies._study import RunEnvironment, StrategyEntry, Study
 
 _HELD_OUT = re.compile(r"val|test|held", re.IGNORECASE)
 
@@ -28,7 +28,7 @@ Key = tuple[str, ...]
 """The :attr:`Run.key` of a strategy with its swept values in one place."""
 
 
-class Request(NamedTuple):
+class RunRequest(NamedTuple):
     """Names a run; its length is ``None`` for a script or function that is left as it is."""
 
     key: Key
@@ -70,7 +70,7 @@ class StudySession:
             key = study.make_trial(entry, place, 0).run.key
             self.settings[key] = entry, place
             self.places_of.setdefault(key, []).append(place)
-        self.done: dict[Request, Run] = {}
+        self.done: dict[RunRequest, Run] = {}
         self.lengths: dict[Key, int] = {}
         self.exhausted: dict[str, str] = {}
         self.notes: list[str] = []
@@ -78,7 +78,7 @@ class StudySession:
         self._execution = execution
         self._workers = workers
         self._expected = 0
-        self._outcomes: dict[Request, Outcome] = {}
+        self._outcomes: dict[RunRequest, Outcome] = {}
         self._warnings: dict[str, None] = {}
         self._unseen = list(study.metrics)
 
@@ -101,7 +101,7 @@ class StudySession:
         self._expected = max(self._expected, count)
         self._execution.expect(self._expected)
 
-    def train(self, requests: Sequence[Request]) -> list[Run]:
+    def train(self, requests: Sequence[RunRequest]) -> list[Run]:
         """Return some runs, after training those that are new."""
         study = self.study
         if new := [request for request in dict.fromkeys(requests) if request not in self.done]:
@@ -135,7 +135,7 @@ class StudySession:
             self._warnings.update(dict.fromkeys(self.about["script"].get("warnings", ())))
             if not self.about.get("length"):
                 self.about["length"] = self.about["script"].get("length")
-        request = Request(run.key, run.seed, run.length)
+        request = RunRequest(run.key, run.seed, run.length)
         self._outcomes[request] = outcome
         self.done[request] = run
         return run
@@ -145,7 +145,7 @@ class StudySession:
         notes = "".join(f"; {note}" for note in getattr(error, "__notes__", ()))
         text = " ".join(f"{type(error).__name__}: {error}{notes}".split())
         run = replace(run, status="failed", error=text, output=getattr(error, "output", ""))
-        self.done[Request(run.key, run.seed, run.length)] = run
+        self.done[RunRequest(run.key, run.seed, run.length)] = run
         return run
 
     def choose_metric(self, runs: Sequence[Run]) -> str:
@@ -155,7 +155,7 @@ class StudySession:
         liked = [*self.study.metrics, printed, *filter(_HELD_OUT.search, known), "loss", *known]
         return str(next((name for name in liked if name in known), "loss"))
 
-    def _sort(self) -> tuple[list[Request], list[Request]]:
+    def _sort(self) -> tuple[list[RunRequest], list[RunRequest]]:
         """Return the finished runs that are ranked, and those with another length."""
         keys = {key: number for number, key in enumerate(self.settings)}
         seeds = {seed: number for number, seed in enumerate(self.study.seeds)}

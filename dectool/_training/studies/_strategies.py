@@ -7,7 +7,7 @@ from typing import Any
 
 from dectool import optim
 from dectool._studies._arguments import Sweep, combinations, filled, named, placeholders
-from dectool._training.studies._training import StrategyEntry, Trainable
+from dectool._training.studies._study import StrategyEntry, Trainable
 from dectool._user_code._annotations import read_signature
 from dectool._utils._text import listing
 from dectool.algorithms import Algorithm

@@ -27,7 +27,7 @@ import numpy as np
 from dectool._user_code._walk import read_cells
 from dectool._user_code.hashing._fingerprint import is_generator
 from dectool._user_code.hashing._hashing import has_users_code, is_users, list_members, list_parts
-from dectool._user_code.hashing._hidden import list_hidden
+from dectool._user_code.hashing._opaque_objects import list_hidden
 from dectool._utils._optional import is_tensor
 from dectool._utils._types import Array
 

@@ -22,8 +22,8 @@ from dectool._user_code._deferred_imports import read_globals
 from dectool._user_code._modules import changes
 from dectool._user_code.hashing import _hashing
 from dectool._user_code.hashing._hashing import Hasher, is_users
-from dectool._user_code.hashing._hidden import list_hidden
 from dectool._user_code.hashing._imports import add_imported_files
+from dectool._user_code.hashing._opaque_objects import list_hidden
 from dectool._utils._installed import is_installed
 from dectool._utils._optional import is_tensor
 from dectool._utils._origin import is_dectool

@@ -23,7 +23,7 @@ from dectool._user_code._code import is_user_module, names_in
 from dectool._user_code._files import ReadFiles
 from dectool._user_code._inputs import is_users_module
 from dectool._user_code._walk import read_cells
-from dectool._user_code.hashing._pieces import Pieces
+from dectool._user_code.hashing._chunked_array import Pieces
 from dectool._user_code.hashing._source_text import describe_source
 from dectool._utils._optional import is_tensor
 from dectool._utils._origin import is_dectool, read_members
@@ -316,7 +316,9 @@ def list_state(value: Any) -> Iterator[Any]:
     """Yield what pickle would save of an object, without its caches."""
     try:
         reduced = value.__reduce_ex__(4)
-    except Exception:  # such as a lock or a file; see `_hidden` for those that decide a result
+    except (
+        Exception
+    ):  # such as a lock or a file; see `_opaque_objects` for those that decide a result
         yield getattr(value, "__wrapped__", None)
         return
     if isinstance(reduced, str):

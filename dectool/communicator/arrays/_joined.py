@@ -9,7 +9,7 @@ from typing import final
 
 import numpy as np
 
-from dectool._kernels._room import empty_message
+from dectool._kernels._buffer_pool import empty_message
 from dectool._utils._types import Array
 
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, cast
 import numpy as np
 
 from dectool import _kernels as kernels
-from dectool._kernels._room import empty_message
+from dectool._kernels._buffer_pool import empty_message
 from dectool.communicator.arrays._joined import Joined
 from dectool.communicator.arrays._layout import share_layout
 from dectool.communicator.arrays._packing import Buffer, Layout

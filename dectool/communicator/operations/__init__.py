@@ -14,7 +14,7 @@ detection of failures.
 from __future__ import annotations
 
 from dectool.communicator.operations._by_messages import ByMessages
-from dectool.communicator.operations._missing import Missing as Missing
+from dectool.communicator.operations._lost_messages import Missing as Missing
 from dectool.communicator.operations._operations import Operations as Operations
 from dectool.communicator.operations._plans import NeighborPlan
 from dectool.communicator.operations._types import Channel, Clock, Pending, Started

@@ -15,6 +15,7 @@ from dectool.communicator.arrays._devices import (
     is_on_device,
     resident_with,
 )
+from dectool.communicator.arrays._half_precision import narrow_buffers, sum_dtypes, widen_buffers
 from dectool.communicator.arrays._joined import find_joined
 from dectool.communicator.arrays._layout import share_layout
 from dectool.communicator.arrays._packing import (
@@ -30,7 +31,6 @@ from dectool.communicator.arrays._packing import (
     same_layout,
     scale,
 )
-from dectool.communicator.arrays._wide import narrow_buffers, sum_dtypes, widen_buffers
 from dectool.communicator.compressed import _casts
 from dectool.communicator.compressed._coded import Coded
 from dectool.communicator.compressed._encode import check_compressor, encode, template

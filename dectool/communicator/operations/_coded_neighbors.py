@@ -16,7 +16,7 @@ from dectool.communicator.arrays._packing import (
     stack,
 )
 from dectool.communicator.compressed._encode import encode_nothing, encode_rows
-from dectool.communicator.operations._missing import Missing, present_rows
+from dectool.communicator.operations._lost_messages import Missing, present_rows
 
 if TYPE_CHECKING:
     from dectool.communicator.compressed._coded import Coded

@@ -12,6 +12,7 @@ from dectool._kernels import combine, empty
 from dectool._kernels._casts import is_half
 from dectool._utils._text import nearest
 from dectool.communicator.arrays._devices import SUMMED, device_arrays, is_on_device
+from dectool.communicator.arrays._half_precision import narrow_buffers, sum_dtypes, widen_buffers
 from dectool.communicator.arrays._packing import (
     Buffer,
     Layout,
@@ -21,7 +22,6 @@ from dectool.communicator.arrays._packing import (
     own,
     stack,
 )
-from dectool.communicator.arrays._wide import narrow_buffers, sum_dtypes, widen_buffers
 from dectool.communicator.operations import _rounds
 from dectool.communicator.operations._node_rounds import Grid, Placement, grid_of
 from dectool.errors import ArgumentError, ArgumentTypeError

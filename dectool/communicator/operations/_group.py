@@ -20,7 +20,7 @@ from dectool.communicator.arrays._packing import (
     same_layout,
     scale,
 )
-from dectool.communicator.operations._missing import Missing, present_terms
+from dectool.communicator.operations._lost_messages import Missing, present_terms
 from dectool.communicator.operations._node_rounds import block_placement
 from dectool.communicator.operations._operations import Operations
 from dectool.communicator.operations._plans import (

@@ -8,6 +8,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
+from dectool.communicator.arrays._half_precision import (
+    narrow_buffers,
+    sum_dtypes,
+    wide_layout,
+    wide_vectors,
+    widen_buffers,
+)
 from dectool.communicator.arrays._layout import share_layout
 from dectool.communicator.arrays._packing import (
     Buffer,
@@ -19,13 +26,6 @@ from dectool.communicator.arrays._packing import (
     row_bytes,
     same_layout,
     segment,
-)
-from dectool.communicator.arrays._wide import (
-    narrow_buffers,
-    sum_dtypes,
-    wide_layout,
-    wide_vectors,
-    widen_buffers,
 )
 from dectool.communicator.compressed._encode import encode
 

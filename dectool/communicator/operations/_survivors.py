@@ -30,9 +30,9 @@ from dectool._utils._scopes import set_attribute
 from dectool._utils._types import T
 from dectool.communicator.arrays._packing import Message
 from dectool.communicator.operations._by_messages import ByMessages
+from dectool.communicator.operations._lost_messages import Missing
 from dectool.communicator.operations._membership import STEP, Lives, Membership, Reliable, Ticket
-from dectool.communicator.operations._missing import Missing
-from dectool.communicator.operations._site import Training
+from dectool.communicator.operations._restart_interface import Training
 from dectool.communicator.operations._types import Channel, Pending
 from dectool.errors import MessageLostError, UnsupportedOperation
 

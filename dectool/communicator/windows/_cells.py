@@ -31,7 +31,7 @@ from dectool.communicator.arrays._packing import (
     own as copied,
     scale,
 )
-from dectool.communicator.operations._missing import Missing
+from dectool.communicator.operations._lost_messages import Missing
 from dectool.communicator.operations._types import Pending
 
 Kind = Literal["put", "accumulate", "add"]

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from dectool._utils._text import listing
 from dectool.comparison._run import CONTROL
 from dectool.comparison._significance import NOISE, WORSE, judge
-from dectool.comparison.verdict._scales import have_same_scale
+from dectool.comparison.verdict._loss_scales import have_same_scale
 
 if TYPE_CHECKING:
     from dectool.comparison.verdict._ranking import Ranking

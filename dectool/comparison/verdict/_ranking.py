@@ -38,7 +38,7 @@ from dectool.comparison._tuning import Target, Tuning
 from dectool.comparison.verdict import _tables
 from dectool.comparison.verdict._bandwidths import Bandwidths, Speedups
 from dectool.comparison.verdict._control import compare_with_control
-from dectool.comparison.verdict._scales import have_same_scale
+from dectool.comparison.verdict._loss_scales import have_same_scale
 from dectool.comparison.verdict._to_target import TargetJudge
 from dectool.comparison.verdict._verdict import UNCLEAR, Judge
 from dectool.comparison.verdict._whole_run import WholeRunJudge

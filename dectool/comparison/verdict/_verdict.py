@@ -15,7 +15,7 @@ It reads these entries of a comparison's metadata, all optional:
 - "length": the "option" that sets the length of a run, and the user's "value".
 - "arguments": by length, the arguments with which a script has it.
 - "exhausted": by setting and place, why no longer run was tried.
-- "loss_scales": see ``_scales.py``.
+- "loss_scales": see ``_loss_scales.py``.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ import numpy as np
 from dectool.comparison import _run
 from dectool.comparison._run import CONTROL
 from dectool.comparison._significance import BETTER, LEVEL, welch
-from dectool.comparison.verdict import _scales
+from dectool.comparison.verdict import _loss_scales
 from dectool.comparison.verdict._bandwidths import (
     NoLogError,
     Speedups,
@@ -123,8 +123,8 @@ class Judge:
         trained = (
             run for standing in (base, *self._others) for run in standing.runs if run.records
         )
-        if mismatch := _scales.describe_mismatch(trained, self._about):
-            return Verdict(UNCLEAR, f"Cannot tell: {mismatch}.", advice=_scales.REMEDY)
+        if mismatch := _loss_scales.describe_mismatch(trained, self._about):
+            return Verdict(UNCLEAR, f"Cannot tell: {mismatch}.", advice=_loss_scales.REMEDY)
         if not math.isfinite(base.final):
             sentence = f"Cannot tell: the baseline, {name}, has diverged or failed."
             return Verdict(UNCLEAR, sentence, advice="make it train; the notes name the runs")
@@ -195,7 +195,9 @@ class Judge:
 
     def _get_round_length(self, standing: Standing) -> int:
         """Return the steps per round of an outer momentum; 0 without one."""
-        return int(self._about.get("rounds", {}).get(_scales.name_setting(standing.runs[0]), 0))
+        return int(
+            self._about.get("rounds", {}).get(_loss_scales.name_setting(standing.runs[0]), 0)
+        )
 
     def _count_rounds(self, standing: Standing) -> float:
         length = self._get_round_length(standing)

@@ -12,7 +12,7 @@ from dectool._training.replay._file_routes import (
     _look_up as _look_up,
 )  # stored pickles name it here
 from dectool.communicator import _ambient, when_imported
-from dectool.communicator.operations._site import Site, find_loop
+from dectool.communicator.operations._restart_interface import Site, find_loop
 from dectool.communicator.operations._survivors import RETURNS, Fallible
 from dectool.errors import DataError
 from dectool.integrations.script import _state, _workspace

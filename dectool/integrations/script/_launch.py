@@ -18,8 +18,8 @@ from dectool._io._paths import expand_home
 from dectool._runtime._arguments import checked_size
 from dectool._runtime._command import describe_script, hash_used
 from dectool._runtime._elastic import Elastic
+from dectool._runtime._file_objects import refuse_namesakes
 from dectool._runtime._init import TIMEOUT
-from dectool._runtime._named import refuse_namesakes
 from dectool._runtime._nodes import Nodes
 from dectool._runtime._run import run
 from dectool._utils._checks import check_int
@@ -29,7 +29,7 @@ from dectool._utils._torch_versions import noting_untested_torch
 from dectool._utils._warnings import get_category
 from dectool.communicator._supervision import cleanup_on_sigterm
 from dectool.errors import AdviceWarning, ArgumentError, ArgumentTypeError
-from dectool.integrations.script import _card, _source
+from dectool.integrations.script import _real_gpu, _source
 from dectool.integrations.script._report import ScriptReport
 from dectool.integrations.script._state import SIMULATED, Options
 from dectool.integrations.script.findings._findings import findings
@@ -262,12 +262,12 @@ def launch_on(
     last: bool = False,
 ) -> ScriptReport:
     """Do :func:`launch` on a device; for ``None``, on a GPU if the script fails without one."""
-    options, chosen = _card.select_device(device, options, backend, settings)
+    options, chosen = _real_gpu.select_device(device, options, backend, settings)
     try:
         return launch(options, n, backend, chosen, last=last)
     except Exception as error:
         has_choice = device is not None or options.cuda_is_cpu or backend not in SIMULATED
-        if has_choice or not _card.needs_card(error):
+        if has_choice or not _real_gpu.needs_card(error):
             raise
         if list_gpus(settings.get("compute"), count_ranks(n, settings)):
             raise
@@ -392,7 +392,7 @@ def _launch_here(
         if start_method() != "fork":  # also if the preparation has ruled out forks
             program = PreparingProgram(options, file)
     elif backend == "mpi" or isinstance(backend, Elastic):
-        from dectool.backends.devices._choice import SHOW_ALL
+        from dectool.backends.devices._selection import SHOW_ALL
 
         # A script picks its GPU by LOCAL_RANK, so each rank must see all of them.
         settings["env"] = {**SHOW_ALL, **(settings.get("env") or {})}

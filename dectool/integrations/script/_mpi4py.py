@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NoReturn, final
 from dectool._training._script_patches import MPI_WORLD
 from dectool.errors import UnsupportedOperation
 from dectool.integrations.script import _state
-from dectool.integrations.script._lines import is_scripts, serve_by_caller
+from dectool.integrations.script._user_lines import is_scripts, serve_by_caller
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm

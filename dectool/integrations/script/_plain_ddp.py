@@ -24,7 +24,7 @@ from dectool.backends._interfaces import find_interface
 from dectool.communicator import Communicator
 from dectool.integrations.script import _state
 from dectool.integrations.script._training import warn_of_hook
-from dectool.integrations.script._unused import UnusedParameters
+from dectool.integrations.script._unused_parameters import UnusedParameters
 
 if TYPE_CHECKING:
     from dectool.backends.mpi.operations._operations import MPIOperations

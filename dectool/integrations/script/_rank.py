@@ -27,14 +27,21 @@ from dectool._runtime._port import serve_on_loopback
 from dectool._training.replay import _file_routes
 from dectool._utils._torch_versions import noting_untested_torch
 from dectool.backends.devices import _driver
-from dectool.communicator import Communicator, _ambient, _shelter, _stop, when_imported
+from dectool.communicator import Communicator, _ambient, _loader_signals, _stop, when_imported
 from dectool.communicator._step_counts import get_counter
 from dectool.compat import install
 from dectool.errors import BackendError, ContractError, DectoolError
-from dectool.integrations.script import _card, _children, _file_calls, _mpi4py, _source, _state
-from dectool.integrations.script._lines import explain, is_in_source, locate_warnings
+from dectool.integrations.script import (
+    _child_processes,
+    _file_calls,
+    _mpi4py,
+    _real_gpu,
+    _source,
+    _state,
+)
 from dectool.integrations.script._report import CallSite, RankReport
 from dectool.integrations.script._state import Options, RankContext
+from dectool.integrations.script._user_lines import explain, is_in_source, locate_warnings
 from dectool.integrations.script.clock import _clock, _readings
 from dectool.integrations.script.findings._findings import Observed, Replicas
 from dectool.integrations.script.findings._unequal_steps import RankSteps
@@ -58,7 +65,8 @@ def prepare(options: Options, *, own_group: bool = False) -> None:
 
     ``own_group`` says that the script keeps PyTorch's own process group, as it does on real GPUs.
     """
-    _shelter.shelter_children()  # first, since the simulated clock replaces the workers' loop again
+    # This comes first, since the simulated clock replaces the workers' loop again.
+    _loader_signals.shelter_children()
     if options.compat is not None:
         install(options.compat)
     if options.simulated:
@@ -109,12 +117,12 @@ class PreparingProgram:
         return prepare_simulated, self._arguments
 
 
-def _describe_child(options: Options, own_group: bool) -> _children.CallOnLoad:
+def _describe_child(options: Options, own_group: bool) -> _child_processes.CallOnLoad:
     """Return the call that prepares a new interpreter like this process."""
     now = _clock.active.peek() if _clock.active else None
     plain = options._replace(strategy=None, counted=None)
     shares_new = _file_calls.shares_new_files()
-    return _children.CallOnLoad(_prepare_child, plain, own_group, _patched, now, shares_new)
+    return _child_processes.CallOnLoad(_prepare_child, plain, own_group, _patched, now, shares_new)
 
 
 def _prepare_child(
@@ -136,7 +144,7 @@ def _prepare_child(
     if options.isolation is not None:
         _file_calls.divert_all(options, shares_new=shares_new)
     # Its own children get the same.
-    _children.install(functools.partial(_describe_child, options, own_group))
+    _child_processes.install(functools.partial(_describe_child, options, own_group))
 
 
 @noting_untested_torch()
@@ -162,9 +170,9 @@ def _patch_torch(options: Options, own_group: bool) -> None:
     if options.cuda_is_cpu:
         gpu.install()
     elif options.device:
-        from dectool.integrations.script.gpu import _real
+        from dectool.integrations.script.gpu import _shared_gpu
 
-        _real.install()
+        _shared_gpu.install()
     if options.simulated and options.strategy is None:
         _training.announce_forward_passes()
     if options.strategy is not None:
@@ -189,9 +197,9 @@ def _patch_torch(options: Options, own_group: bool) -> None:
     for module in (_training, _writers, _spawn, _resuming, _replicas, _step_counts):
         module.install()
     if options.curve:
-        from dectool.integrations.script import _curve
+        from dectool.integrations.script import _loss_curve
 
-        _curve.install(shifts_seeds=options.isolation is not None)
+        _loss_curve.install(shifts_seeds=options.isolation is not None)
     if options.strategy is not None:
         from dectool.integrations.script import updates
 
@@ -255,7 +263,7 @@ def run_rank(comm: Communicator, options: Options, directory: str | None) -> Obs
         # A simulated rank was patched by prepare_simulated; a real one is patched here.
         prepare(options, own_group=rank.own_group)
     # Processes that the script starts, such as loader workers, need the patches too.
-    _children.install(functools.partial(_describe_child, options, rank.own_group))
+    _child_processes.install(functools.partial(_describe_child, options, rank.own_group))
     if options.strategy is not None:  # which has imported PyTorch
         from dectool.integrations.script.findings import _rising_loss
 
@@ -263,9 +271,9 @@ def run_rank(comm: Communicator, options: Options, directory: str | None) -> Obs
     try:
         with ExitStack() as stack:
             if options.device:
-                from dectool.integrations.script.gpu import _real
+                from dectool.integrations.script.gpu import _shared_gpu
 
-                _real.start(cast("RemoteOperations", comm._operations), options, meter)
+                _shared_gpu.start(cast("RemoteOperations", comm._operations), options, meter)
             if options.curve:
                 _start_recording(rank, stack)
             stack.enter_context(locate_warnings())
@@ -289,7 +297,7 @@ def run_rank(comm: Communicator, options: Options, directory: str | None) -> Obs
             _close_native_groups(error, rank)
             raise _stop.begin_unwinding() from None
         if options.device:
-            _card.refuse_full_card(error, comm.size)
+            _real_gpu.refuse_full_card(error, comm.size)
         explain(error, options)
         _explain_difference(error, rank)
         raise
@@ -342,11 +350,11 @@ def _explain_difference(error: Exception, rank: RankContext) -> None:
 
 def _start_recording(rank: RankContext, stack: ExitStack) -> None:
     """Log the rank's training; in a study, also its output."""
-    from dectool.integrations.script import _curve, _losses
-    from dectool.integrations.script.study import _facts
+    from dectool.integrations.script import _loss_curve, _losses
+    from dectool.integrations.script.study import _observations
 
-    _curve.active = _curve.CurveRecorder(rank)
-    _losses.readers.append(_curve.active)
+    _loss_curve.active = _loss_curve.CurveRecorder(rank)
+    _losses.readers.append(_loss_curve.active)
     if (isolation := rank.options.isolation) is not None:
         log = Path(isolation.directory, f"rank-{rank.comm.rank}.log")
         if not log.parent.is_dir():
@@ -354,21 +362,21 @@ def _start_recording(rank: RankContext, stack: ExitStack) -> None:
                 f"rank {rank.comm.rank} cannot see {log.parent}; store the study (-o) on a file "
                 "system that all hosts share"
             )
-        stack.enter_context(_curve.active.capturing(log))
-        _facts.start(_curve.active)
+        stack.enter_context(_loss_curve.active.capturing(log))
+        _observations.start(_loss_curve.active)
 
 
 def _with_log(observed: Observed) -> Observed:
     """Add the loss curve to a rank's result; in a study, also its output, files and clock use."""
-    from dectool.integrations.script import _curve, _workspace
-    from dectool.integrations.script.study import _facts
+    from dectool.integrations.script import _loss_curve, _workspace
+    from dectool.integrations.script.study import _observations
 
-    assert _curve.active is not None
+    assert _loss_curve.active is not None
     read, written = _workspace.active.files() if _workspace.active else ((), ())
-    log = _curve.active.log()
-    output = _curve.active.output()
-    if _facts.active is not None:
-        observed = observed._replace(facts=_facts.active.collect())
+    log = _loss_curve.active.log()
+    output = _loss_curve.active.output()
+    if _observations.active is not None:
+        observed = observed._replace(facts=_observations.active.collect())
     if _readings.active is not None:
         files = {path for path in (*read, _state.current().options.target) if path.endswith(".py")}
         observed = observed._replace(readings=_readings.active.judge(files))

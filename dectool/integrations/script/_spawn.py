@@ -32,7 +32,7 @@ from dectool._utils._unpickling import unpickle
 from dectool.communicator import when_imported
 from dectool.errors import ArgumentError, UnsupportedOperation
 from dectool.integrations.script import _state
-from dectool.integrations.script._lines import is_in_source, is_scripts, package
+from dectool.integrations.script._user_lines import is_in_source, is_scripts, package
 from dectool.integrations.script.clock import _clock
 from dectool.integrations.script.distributed import _store
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, SupportsIndex, cast
 from dectool._runtime._nodes import Nodes
 from dectool.communicator import Communicator
 from dectool.communicator._timeline import Number
-from dectool.communicator.operations._site import find_loop
+from dectool.communicator.operations._restart_interface import find_loop
 from dectool.errors import UnsupportedOperation
 
 if TYPE_CHECKING:

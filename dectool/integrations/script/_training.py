@@ -35,8 +35,8 @@ from dectool.communicator.operations._membership import Membership
 from dectool.errors import AdviceWarning, ArgumentError, ContractError
 from dectool.integrations import _loss_scale
 from dectool.integrations.script import _state
-from dectool.integrations.script._lines import is_in_source, package
 from dectool.integrations.script._report import RankReport
+from dectool.integrations.script._user_lines import is_in_source, package
 from dectool.integrations.script.clock import _clock
 from dectool.integrations.script.findings import _saving
 

@@ -24,7 +24,7 @@ from dectool._training.replay._file_routes import _real_files, check_connection
 from dectool._user_code._code import is_user_module
 from dectool._user_code._environment import VariableWatch
 from dectool._user_code._files import MOST_FILES, WRITES, to_absolute
-from dectool.integrations.script._continuing import CheckpointWatch
+from dectool.integrations.script._resume_guard import CheckpointWatch
 
 _ENTRIES = 1000
 _BUDGET = 10_000

@@ -28,6 +28,7 @@ import torch
 from dectool._io._atomic import move_file, sync_directory, written_whole
 from dectool.errors import DectoolError, MessageLostError
 from dectool.optim._checkpoint import _storage
+from dectool.optim._checkpoint._collectives import LiveRanks
 from dectool.optim._checkpoint._manifest import (
     DATA_FILE,
     FORMAT,
@@ -41,7 +42,6 @@ from dectool.optim._checkpoint._manifest import (
     read_manifest,
 )
 from dectool.optim._checkpoint._storage import Flat
-from dectool.optim._checkpoint._together import LiveRanks
 
 
 def commit(

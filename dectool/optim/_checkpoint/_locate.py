@@ -13,9 +13,9 @@ import numpy as np
 
 from dectool._io._run_directory import RunDirectory
 from dectool.errors import DataError
-from dectool.optim._checkpoint import _of_run
+from dectool.optim._checkpoint import _elastic_run
+from dectool.optim._checkpoint._collectives import LiveRanks
 from dectool.optim._checkpoint._manifest import MANIFEST, Manifest, read_manifest
-from dectool.optim._checkpoint._together import LiveRanks
 
 _CHUNK = 1 << 26
 """Size of the messages in which a file is sent [byte]."""
@@ -48,7 +48,7 @@ def find_checkpoint(group: LiveRanks, directory: Path) -> tuple[Path, Manifest]:
     if not versions[holder]:
         # No rank has a manifest here. An elastic run keeps them in one subdirectory per step.
         steps = gather_steps(group, RunDirectory(directory))
-        if (name := _of_run.choose_step(steps, group.ranks)) is not None:
+        if (name := _elastic_run.choose_step(steps, group.ranks)) is not None:
             return directory / name, steps[name]
         raise DataError(
             f"{directory} has no complete checkpoint: {MANIFEST} is missing or corrupt; pass a "
@@ -63,10 +63,10 @@ def gather_steps(group: LiveRanks, directory: RunDirectory) -> dict[str, Manifes
     """Return the checkpoints of an elastic run that any rank has, by name; collective."""
 
     def read() -> dict[str, dict[str, Any]]:
-        steps = _of_run.read_steps(directory)
+        steps = _elastic_run.read_steps(directory)
         return {name: dataclasses.asdict(manifest) for name, manifest in steps.items()}
 
-    return _of_run.merge_steps(group.run(read).values())
+    return _elastic_run.merge_steps(group.run(read).values())
 
 
 @contextmanager

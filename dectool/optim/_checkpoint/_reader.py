@@ -12,10 +12,10 @@ import torch
 
 from dectool.errors import AdviceWarning, UnsupportedOperation
 from dectool.optim._checkpoint import _storage
+from dectool.optim._checkpoint._collectives import LiveRanks
 from dectool.optim._checkpoint._locate import locate
 from dectool.optim._checkpoint._manifest import Manifest, ShardPosition, rank_file
 from dectool.optim._checkpoint._storage import Flat
-from dectool.optim._checkpoint._together import LiveRanks
 from dectool.optim._engine._serialization import KEY
 
 _WEIGHT = re.compile(r"(optimizers\.[^.]+\.)?(model|parameters)\.(?!.*_extra_state)")

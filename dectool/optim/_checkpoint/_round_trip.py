@@ -13,8 +13,8 @@ from typing import Any
 import numpy as np
 import torch
 
-from dectool._io._comparison import find_difference
 from dectool._io._containers import SUPPORTED, map_items
+from dectool._io._value_equality import find_difference
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.errors import ArgumentTypeError
 from dectool.optim._checkpoint._storage import NAMESPACES, flatten, unflatten

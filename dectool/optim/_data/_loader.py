@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader, IterableDataset, Sampler, default_colla
 
 from dectool._utils._checks import check_int
 from dectool._utils._scopes import set_attribute
-from dectool.communicator import Communicator, _shelter
+from dectool.communicator import Communicator, _loader_signals
 from dectool.errors import ArgumentError, UnsupportedOperation
 from dectool.optim._data import _rng
 from dectool.optim._data._stream import ShardedStream
@@ -329,7 +329,7 @@ def _init_worker(init: Callable[[int], None] | None, handles_sigterm: bool, work
     # A rank that handles SIGTERM needs its workers to finish the step. Otherwise the signal ends
     # the rank too, and they need no protection.
     if handles_sigterm:
-        _shelter.shelter_loader_worker()
+        _loader_signals.shelter_loader_worker()
     info = get_worker_info()
     if info is not None and isinstance(info.dataset, ShardedStream):
         info.dataset.enter_worker(info)

@@ -13,7 +13,7 @@ import greenlet
 import torch
 
 from dectool.errors import UnsupportedOperation
-from dectool.optim._engine._loads import fingerprint
+from dectool.optim._engine._weight_loads import fingerprint
 from dectool.optim._strategy import Strategy
 
 _FIRST_PASSES = 10

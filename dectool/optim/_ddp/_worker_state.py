@@ -29,7 +29,7 @@ from dectool.communicator import when_imported
 from dectool.errors import AdviceWarning
 from dectool.optim._engine import _dcp, _plain_optimizers as plain
 from dectool.optim._engine._fsdp import local, localize, shard_like
-from dectool.optim._engine._loads import fingerprint
+from dectool.optim._engine._weight_loads import fingerprint
 from dectool.optim._engine._workers import WorkerGroups
 from dectool.optim._engine._wrapping import find_inner
 from dectool.optim._params._collectives import allreduce_survivors

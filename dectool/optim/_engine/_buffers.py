@@ -19,7 +19,7 @@ import torch
 
 from dectool._utils._torch_compat import graph_task_id
 from dectool.communicator import Communicator
-from dectool.communicator._report import EARLY
+from dectool.communicator._wait_report import EARLY
 from dectool.communicator.arrays._devices import device_arrays
 from dectool.errors import UnsupportedOperation
 from dectool.optim._engine._model import exchange_buffers

@@ -18,7 +18,7 @@ import numpy as np
 import torch
 
 from dectool.communicator import Communicator, process_seed
-from dectool.communicator.operations._site import Training
+from dectool.communicator.operations._restart_interface import Training
 from dectool.communicator.operations._types import SHARED
 
 

@@ -15,7 +15,7 @@ import numpy as np
 from dectool._gpu_work import StepLaunches
 from dectool.compression import Cast, Compressor
 from dectool.compression._compressor import find_kernel_info
-from dectool.optim._params._pieces import group_tensors
+from dectool.optim._params._chunks import group_tensors
 from dectool.optim._replica import Replica
 from dectool.optim.strategies import _coordinatewise
 from dectool.optim.strategies._stacks import TensorStack

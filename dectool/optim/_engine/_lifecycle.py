@@ -19,12 +19,12 @@ from dectool.errors import ArgumentError, ContractError, DataError, MessageLostE
 from dectool.optim._checkpoint._round_trip import restore_aliases
 from dectool.optim._engine import _serialization
 from dectool.optim._engine._connectivity import ConnectivityCheck
-from dectool.optim._engine._loads import LoadDetector, WeightLoad, fingerprint
 from dectool.optim._engine._overlap import Overlap
+from dectool.optim._engine._weight_loads import LoadDetector, WeightLoad, fingerprint
 from dectool.optim._params._collectives import allreduce_survivors, run_among_survivors
 from dectool.optim._params._parameters import parameters_of
 from dectool.optim._pipeline._deferred import DeferredAverage
-from dectool.optim._recovery._founding import share_state
+from dectool.optim._recovery._newest_state import share_state
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import (
     Strategy,

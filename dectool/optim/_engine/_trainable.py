@@ -11,7 +11,7 @@ import torch
 
 from dectool._training._torch_compat import unwrap_compiled
 from dectool.errors import BackendError
-from dectool.optim._engine import _health, _initial_options, _serialization, _snapshot
+from dectool.optim._engine import _initial_options, _non_finite, _serialization, _snapshot
 from dectool.optim._engine._fsdp import local
 from dectool.optim._params._parameters import parameters_of
 from dectool.optim._recovery._run_state import SavedStepper, Setup, logger
@@ -91,7 +91,7 @@ class StepperState:
 
     def check_finite(self) -> None:
         """Raise a ``BackendError`` if the parameters are not finite."""
-        _health.check_finite(self._stepper.r)
+        _non_finite.check_finite(self._stepper.r)
 
     def should_skip_step(self) -> bool:
         """Return whether the mean gradient is not finite; raise if a local value is not.
@@ -108,13 +108,13 @@ class StepperState:
         if not (stepper.averages and stepper.sync.done):
             if not stepper.strategy._is_local_step(r.k):
                 stepper.read_shards()
-                _health.check_finite(r, gradients=not stepper.averages)
+                _non_finite.check_finite(r, gradients=not stepper.averages)
             return False
-        is_skipped = not _health.are_finite(p.grad for p in r.trained)
+        is_skipped = not _non_finite.are_finite(p.grad for p in r.trained)
         self._consecutive_skips = self._consecutive_skips + 1 if is_skipped else 0
         if is_skipped:
             # Raise if the weights are the cause, or if too many steps in a row were skipped.
-            _health.check_finite(r, gradients=self._consecutive_skips > _MAX_SKIPS)
+            _non_finite.check_finite(r, gradients=self._consecutive_skips > _MAX_SKIPS)
             # Only the lowest live rank logs it: the one for which all lower ranks are gone.
             if set(range(r.comm.rank)) <= set(r.comm.gone):
                 logger.warning("step %d is skipped, since its mean gradient is not finite", r.k)

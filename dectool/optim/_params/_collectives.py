@@ -14,7 +14,7 @@ import torch
 from dectool.communicator import Communicator
 from dectool.communicator.arrays._digest import digest_numbers
 from dectool.errors import ContractError
-from dectool.optim._params._pieces import in_parts
+from dectool.optim._params._chunks import in_parts
 
 
 def check_agreement(

@@ -15,7 +15,7 @@ import torch
 
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.optim._params import _flat
-from dectool.optim._params._pieces import PIECE
+from dectool.optim._params._chunks import PIECE
 
 SMALLEST = 4 << 20
 USUAL = 25 << 20

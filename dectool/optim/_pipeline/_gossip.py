@@ -17,7 +17,7 @@ from dectool.communicator.arrays._buckets import Buckets
 from dectool.communicator.arrays._devices import device_arrays, is_on_device, lives_on_device
 from dectool.communicator.arrays._packing import join
 from dectool.compression import BlockTopK, Cast, Compressor, MinMax8, Payload
-from dectool.optim._params._pieces import PIECE
+from dectool.optim._params._chunks import PIECE
 from dectool.optim._params._spans import BucketSpan
 from dectool.optim._pipeline import _codecs, _stages
 from dectool.optim._pipeline._exchange import Exchange, FlatModel

@@ -14,10 +14,10 @@ from dectool.compression._compressor import find_kernel_info
 from dectool.errors import UnsupportedOperation
 from dectool.optim._params._checksums import ChangeGuard
 from dectool.optim._params._spans import USUAL, BucketSpan, group_spans, split_by_tensors
-from dectool.optim._pipeline._adoption import MeanMemory
 from dectool.optim._pipeline._exchange import FlatModel
 from dectool.optim._pipeline._gradient_mean import GradientMean, GroupedMean, PersistentMean
 from dectool.optim._pipeline._mean import MeanOptions
+from dectool.optim._pipeline._mean_memory import MeanMemory
 from dectool.optim._pipeline._persistent import CompressedGroup, PersistentBuckets
 
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import torch
 
-from dectool.communicator import _surviving
+from dectool.communicator import _survivor_requests
 from dectool.communicator._request import Request
 from dectool.communicator.arrays._arrays import close_array
 from dectool.communicator.arrays._buckets import Buckets
@@ -250,7 +250,9 @@ def _start_mean(
     finish = partial(_tensors, layout)
     borrows = type(buffers) is Borrowed
     buffers = buffers if borrows else Scratch(buffers)
-    return _surviving.start(comm, work, buffers, finish, blocking=blocking, only_reads=borrows)
+    return _survivor_requests.start(
+        comm, work, buffers, finish, blocking=blocking, only_reads=borrows
+    )
 
 
 def _start(

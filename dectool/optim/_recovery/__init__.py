@@ -7,7 +7,7 @@ same step of its own loop. Until then the receiver's steps are *dry*: they do no
 - ``_joiner``: asks for a state, runs dry up to it, and applies it.
 - ``_donor``: hands this rank's state to joiners, and pauses while too few ranks are present.
 - ``_checkpointer``: saves the state, and stops the rank after a signal. ``_identity`` decides
-  which run a directory holds, and ``_founding`` finds the state from which all ranks continue.
+  which run a directory holds, and ``_newest_state`` finds the state from which all ranks continue.
 - ``_progress``: where the program is, and what it trains. ``_run_state`` describes that state.
 
 Nothing here knows a model or an optimizer, other than as a ``Trainable``.

@@ -27,14 +27,14 @@ from dectool._utils._processes import flush_files
 from dectool._utils._text import listing
 from dectool._utils._types import T
 from dectool.communicator import Communicator, _stop
-from dectool.communicator.operations._site import Site, Training
-from dectool.optim._checkpoint import _of_run, _storage
+from dectool.communicator.operations._restart_interface import Site, Training
+from dectool.optim._checkpoint import _elastic_run, _storage
+from dectool.optim._checkpoint._collectives import LiveRanks
+from dectool.optim._checkpoint._elastic_run import Part, Reason
 from dectool.optim._checkpoint._generators import capture_rng
-from dectool.optim._checkpoint._of_run import Part, Reason
-from dectool.optim._checkpoint._together import LiveRanks
 from dectool.optim._engine._workers import WorkerGroups
-from dectool.optim._recovery._founding import Start, StartFinder
 from dectool.optim._recovery._identity import RunIdentity, RunSession
+from dectool.optim._recovery._newest_state import Start, StartFinder
 from dectool.optim._recovery._progress import Progress
 from dectool.optim._recovery._run_state import RunState, logger
 
@@ -418,9 +418,11 @@ class Checkpointer:
                 # Equal tensors can be stored once only if the site has more than one worker.
                 shards = 1 if part.shard is None else part.shard.total
                 may_share = len(site.ranks) > shards
-                write = partial(_of_run.write_part, path, flat, part, may_share=may_share)
+                write = partial(_elastic_run.write_part, path, flat, part, may_share=may_share)
                 part = self._retry_if_full(write, part.step)
-            manifest = self._retry_if_full(partial(_of_run.publish_part, path, part), part.step)
+            manifest = self._retry_if_full(
+                partial(_elastic_run.publish_part, path, part), part.step
+            )
         except OSError as error:
             with suppress(OSError):
                 is_replaced = any(saved.step > part.step for saved in directory.list_steps())
@@ -430,7 +432,7 @@ class Checkpointer:
             return
         self._written = part
         try:
-            _of_run.prune(directory, site.ranks)
+            _elastic_run.prune(directory, site.ranks)
         except OSError as error:
             logger.warning("old checkpoints remain until the next save: %s", error)
         # The checkpoint has a whole model, so sites that restart without it should know of it.
@@ -444,7 +446,7 @@ class Checkpointer:
         except OSError as error:
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 raise
-        _of_run.prune(self._site.directory, self._site.ranks, room_for=step)
+        _elastic_run.prune(self._site.directory, self._site.ranks, room_for=step)
         return write()
 
     def _start(self, write: Callable[[], None] | None) -> None:

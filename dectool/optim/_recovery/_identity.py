@@ -20,8 +20,8 @@ from dectool._display._tracebacks import LIBRARIES
 from dectool._io._atomic import suppress_refusal
 from dectool._io._run_directory import RESTART, RESUME, ResumeError, RunRecord
 from dectool._utils._text import listing
-from dectool.communicator.operations._site import Site
-from dectool.optim._checkpoint._together import LiveRanks
+from dectool.communicator.operations._restart_interface import Site
+from dectool.optim._checkpoint._collectives import LiveRanks
 from dectool.optim._recovery._run_state import logger
 
 _MOST_REPLACED = 20

@@ -24,7 +24,7 @@ from dectool.communicator.operations._survivors import Fallible
 from dectool.errors import ContractError
 from dectool.optim._checkpoint._generators import restore_rng
 from dectool.optim._engine._iterations import IterationStart
-from dectool.optim._recovery import _founding
+from dectool.optim._recovery import _newest_state
 from dectool.optim._recovery._checkpointer import Checkpointer
 from dectool.optim._recovery._progress import Progress
 from dectool.optim._recovery._run_state import RunState, decode, find_mismatch, logger
@@ -138,7 +138,7 @@ class Joiner:
         if self.phase is not Phase.FOUNDING or self._checkpointer is None:
             return
         self._enter(Phase.TRAINING)
-        start = self._checkpointer.find_start(_founding.count_loaded_steps(self._progress))
+        start = self._checkpointer.find_start(_newest_state.count_loaded_steps(self._progress))
         if start.state is not None:
             self._restore_from(start.state)
         elif start.must_share and self._ops.survives:
@@ -159,7 +159,7 @@ class Joiner:
             state = self._progress.capture(number, whole=True)
         self._enter(Phase.TRAINING)
         state = self._comm.subgroup("resume")._among_survivors(
-            "training", lambda group, ranks: _founding.share_state(group, state)
+            "training", lambda group, ranks: _newest_state.share_state(group, state)
         )
         if state is None:
             self._ops.leave()  # the ranks that had it were lost; all try again when they are back

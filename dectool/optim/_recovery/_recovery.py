@@ -7,7 +7,7 @@ from typing import Any, cast, final
 
 from dectool._utils._scopes import set_attribute
 from dectool.communicator import Communicator, _ambient, _stop
-from dectool.communicator.operations._site import find_loop
+from dectool.communicator.operations._restart_interface import find_loop
 from dectool.communicator.operations._survivors import RETURNS, Fallible
 from dectool.optim._engine._checks import check_tolerance
 from dectool.optim._engine._workers import WorkerGroups

@@ -19,7 +19,7 @@ import greenlet
 import torch
 
 from dectool._device_arrays._placement import current_device, map_arrays, to_host
-from dectool._kernels._room import clear_caches
+from dectool._kernels._buffer_pool import clear_caches
 from dectool._utils._greenlets import create_greenlet
 from dectool._utils._origin import is_builtin
 from dectool._utils._torch_compat import version

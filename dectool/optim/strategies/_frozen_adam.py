@@ -18,7 +18,7 @@ from dectool._utils._fields import OPTIONAL
 from dectool.algorithms import State
 from dectool.communicator import Communicator
 from dectool.communicator.arrays._buckets import Buckets
-from dectool.optim._params._pieces import group_tensors, in_parts, pieces
+from dectool.optim._params._chunks import group_tensors, in_parts, pieces
 from dectool.optim._pipeline._speculation import Speculation, StepExchange
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import NEEDS_ALL_RANKS, Strategy

@@ -18,7 +18,7 @@ from torch import Tensor
 from dectool._training._torch_compat import copy_all, foreach
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.compression._lowrank import orthonormal
-from dectool.optim._params._pieces import PIECE
+from dectool.optim._params._chunks import PIECE
 
 _GPU_BATCH = 1 << 25
 """Largest number of elements of a batch on a GPU, which bounds the temporary memory."""

@@ -12,7 +12,7 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from dectool._training._torch_compat import copy_all, foreach
-from dectool.optim._params._pieces import pieces
+from dectool.optim._params._chunks import pieces
 from dectool.optim._pipeline._codecs import pack
 
 

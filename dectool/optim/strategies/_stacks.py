@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from dectool._training._torch_compat import copy_all
-from dectool.optim._params._pieces import group_tensors
+from dectool.optim._params._chunks import group_tensors
 from dectool.optim._params._spans import COUNT
 from dectool.optim._pipeline._gather import Parts
 from dectool.optim._replica import Replica

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from dectool._kernels import largest_places
-from dectool.optim._params._pieces import PIECE
+from dectool.optim._params._chunks import PIECE
 
 
 @final

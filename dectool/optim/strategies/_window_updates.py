@@ -10,7 +10,7 @@ from dectool.communicator import Window
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.compression import Compressor
 from dectool.optim._params import _flat
-from dectool.optim._params._pieces import by_pieces
+from dectool.optim._params._chunks import by_pieces
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import RoundState
 

@@ -12,7 +12,7 @@ from dectool._utils._checks import check_real
 from dectool._utils._fields import OPTIONAL, format_call
 from dectool.communicator.arrays._devices import brief_work
 from dectool.compression import Compressor
-from dectool.optim._params._pieces import by_pieces
+from dectool.optim._params._chunks import by_pieces
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import NEEDS_ALL_AT_START, Kinds, Periodic, RoundState
 from dectool.optim._traits import ASYNCHRONY, Traits

@@ -16,7 +16,7 @@ from dectool._utils._scopes import set_attribute
 from dectool.communicator.arrays._devices import brief_work
 from dectool.compression import Compressor
 from dectool.errors import ArgumentError
-from dectool.optim._params._pieces import by_pieces
+from dectool.optim._params._chunks import by_pieces
 from dectool.optim._pipeline._mean import average
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Kinds, OuterState, Strategy, Tolerance, change, nesterov

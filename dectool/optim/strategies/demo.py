@@ -16,8 +16,8 @@ from dectool.algorithms import State
 from dectool.communicator import Communicator
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.optim._params import _flat
+from dectool.optim._params._chunks import on_device_of
 from dectool.optim._params._parameters import view_like
-from dectool.optim._params._pieces import on_device_of
 from dectool.optim._pipeline._gather import allgather_members
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Kinds, Strategy

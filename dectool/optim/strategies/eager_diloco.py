@@ -7,7 +7,7 @@ from typing import Any, ClassVar, final
 
 import torch
 
-from dectool.optim._params._pieces import by_pieces
+from dectool.optim._params._chunks import by_pieces
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Kinds, OuterState, PendingAllReduce, change, nesterov
 from dectool.optim._traits import RARE, Traits

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any, ClassVar, final
 
 from dectool.compression import Compressor
-from dectool.optim._params._pieces import by_pieces
+from dectool.optim._params._chunks import by_pieces
 from dectool.optim._pipeline._mean import (
     ERRORS,
     average,

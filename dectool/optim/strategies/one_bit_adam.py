@@ -10,7 +10,7 @@ from typing import Any, ClassVar, final
 import torch
 
 from dectool._training._torch_compat import copy_all, foreach
-from dectool.optim._params._pieces import group_tensors
+from dectool.optim._params._chunks import group_tensors
 from dectool.optim._pipeline._exchange import has_native_collectives
 from dectool.optim._pipeline._speculation import StepExchange
 from dectool.optim._replica import Replica

@@ -14,7 +14,7 @@ from dectool._training._torch_compat import copy_all
 from dectool._utils._checks import check_int
 from dectool.algorithms import State
 from dectool.communicator.arrays._buckets import Buckets
-from dectool.optim._params._pieces import group_tensors
+from dectool.optim._params._chunks import group_tensors
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import NEEDS_ALL_RANKS, Kinds, Strategy
 from dectool.optim._traits import COMPRESSED, Traits

@@ -14,7 +14,7 @@ from dectool._utils._checks import check_flag, check_int, check_real
 from dectool._utils._fields import OPTIONAL, format_call
 from dectool.errors import ArgumentError
 from dectool.optim._params import _flat
-from dectool.optim._params._pieces import pieces
+from dectool.optim._params._chunks import pieces
 from dectool.optim._pipeline._codecs import pack, unpack
 from dectool.optim._pipeline._gather import Parts, PendingGather
 from dectool.optim._replica import Replica

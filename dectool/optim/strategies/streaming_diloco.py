@@ -12,7 +12,7 @@ from dectool.communicator.arrays._buckets import Buckets
 from dectool.compression import Compressor
 from dectool.errors import ArgumentError
 from dectool.optim._params import _flat
-from dectool.optim._params._pieces import by_pieces
+from dectool.optim._params._chunks import by_pieces
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Kinds, PendingAllReduce, nesterov
 from dectool.optim._traits import RARE, Traits, shards_under

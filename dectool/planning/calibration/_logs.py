@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from dectool._io._source import FilePath, Source
+from dectool._io._input_files import FilePath, Source
 from dectool._utils._warnings import warn
 from dectool.errors import DataError
 from dectool.planning.calibration import _iperf, _nccl

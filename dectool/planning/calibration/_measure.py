@@ -23,7 +23,7 @@ from dectool.algorithms._compressed import plain_compressor
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError
 from dectool.planning.calibration._records import Record, Series, Speeds, Throughput
-from dectool.sim import GPU, Codec, _values as values
+from dectool.sim import GPU, Codec, _validation as values
 from dectool.sim.fabric._calibration import compressor_name
 
 COMPRESSORS = ("cast:float16", "minmax8", "sign", "topk:0.01", "randomk:0.01", "qsgd:15", "natural")

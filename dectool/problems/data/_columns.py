@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import replace
 
-from dectool._io._source import Source
+from dectool._io._input_files import Source
 from dectool._tables import Shape
 from dectool._utils._text import nearest
 from dectool.errors import ArgumentError, DataError

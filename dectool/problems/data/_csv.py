@@ -12,11 +12,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dectool import _tables as tables
-from dectool._io._source import FilePath, Source
+from dectool._io._input_files import FilePath, Source
 from dectool._tables import Shape
 from dectool.errors import ArgumentError, ArgumentTypeError, DataError
 from dectool.problems._memory import check_memory
-from dectool.problems.data._agreement import check_label
 from dectool.problems.data._columns import (
     describe,
     describe_categorical,
@@ -25,6 +24,7 @@ from dectool.problems.data._columns import (
     is_position,
     settle_kinds,
 )
+from dectool.problems.data._consistency import check_label
 from dectool.problems.data._dataset import Dataset
 from dectool.problems.data._like import find_means, find_reading, follow_kinds, list_categories
 from dectool.problems.data._names import align_to

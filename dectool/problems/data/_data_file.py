@@ -6,7 +6,7 @@ import itertools
 import re
 from collections.abc import Sequence
 
-from dectool._io._source import FilePath, Source
+from dectool._io._input_files import FilePath, Source
 from dectool.errors import ArgumentError
 from dectool.problems.data._csv import read_table
 from dectool.problems.data._dataset import Dataset

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 from scipy import sparse as sparse_matrices
 
-from dectool._io._source import FilePath, Source
+from dectool._io._input_files import FilePath, Source
 from dectool._utils._checks import check_int
 from dectool._utils._optional import require
 from dectool.errors import ArgumentError, DataError

@@ -14,7 +14,7 @@ from scipy import sparse
 
 from dectool._utils._text import listing
 from dectool.errors import ArgumentError, ArgumentTypeError
-from dectool.problems.data._agreement import check_label, check_numbers
+from dectool.problems.data._consistency import check_label, check_numbers
 from dectool.problems.data._dataset import Dataset
 from dectool.problems.data._reading import simplify_name
 

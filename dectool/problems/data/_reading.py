@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from dectool._io._source import FilePath
+from dectool._io._input_files import FilePath
 from dectool.errors import DataError
 
 

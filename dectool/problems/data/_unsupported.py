@@ -7,7 +7,7 @@ import json
 import re
 from contextlib import suppress
 
-from dectool._io._source import Source
+from dectool._io._input_files import Source
 from dectool.errors import DataError
 
 _HEAD = 1 << 16

@@ -7,8 +7,8 @@ from typing import Any, final
 
 import numpy as np
 
+from dectool._batched._graph_breaks import STOPS, NotVectorized
 from dectool._batched._pure import CONSTANTS, PureCopy
-from dectool._batched._stops import STOPS, NotVectorized
 from dectool._batched._values import RANKS, RUNNING_RANK, Batched, combine, stacked
 from dectool.problems._arrays import FloatArray, IndexArray
 from dectool.problems._overrides import checked_result

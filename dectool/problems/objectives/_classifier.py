@@ -10,7 +10,7 @@ from numpy.typing import ArrayLike, DTypeLike, NDArray
 
 from dectool.errors import ArgumentError
 from dectool.problems._arrays import FloatArray
-from dectool.problems._calling import enter_point
+from dectool.problems._calling_conventions import enter_point
 from dectool.problems.data._dataset import Dataset
 from dectool.problems.data._labels import find_classes, label_array
 from dectool.problems.data._names import align

@@ -14,6 +14,7 @@ from dectool.errors import ArgumentError
 from dectool.problems._arrays import FloatArray, IndexArray, Rows, real_array
 from dectool.problems._differentiable import Differentiable
 from dectool.problems._finite_sum import FiniteSum
+from dectool.problems._hessian_products import differentiate_along, products_of
 from dectool.problems._overrides import (
     difference_hessians,
     gradient_of,
@@ -22,7 +23,6 @@ from dectool.problems._overrides import (
     values_of,
 )
 from dectool.problems._problem import MODIFIERS, Curvature, Problem
-from dectool.problems._products import differentiate_along, products_of
 from dectool.problems._sampling import Draw, batch_grads_of, batch_values_of
 from dectool.problems.objectives._composite import Composite
 from dectool.problems.objectives._derived import Derived

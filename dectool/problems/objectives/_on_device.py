@@ -11,12 +11,12 @@ from numpy.typing import NDArray
 
 from dectool._device_arrays._placement import current_device, to_host
 from dectool.problems._arrays import FloatArray, IndexArray, Rows
+from dectool.problems._hessian_products import products_of
 from dectool.problems._problem import Problem
-from dectool.problems._products import products_of
 from dectool.problems._sampling import Draw
-from dectool.problems.objectives._absent import NoProblem
 from dectool.problems.objectives._composite import Composite
 from dectool.problems.objectives._modified import _Modified
+from dectool.problems.objectives._no_problem import NoProblem
 
 if TYPE_CHECKING:
     from dectool._device_arrays._device import ArrayDevice

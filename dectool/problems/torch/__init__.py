@@ -3,11 +3,11 @@
 The gradient of a model is a function of the parameters, the minibatch and a seed, so backends and
 checkpoints need no state for it.
 
-The general form is a loop's (``_loop``): a working copy, which shares the frozen weights, takes an
-ordinary pass for each rank (``_replica``). ``_checks`` compares it with the user's own model. Pairs
-with a mean loss stay in two tensors (``_pairs``), and share one traced ``vmap`` (``_copies``) if
-that gives the same gradient. Running statistics are computed for each evaluation. A function of the
-rank uses the ``Loader`` of ``from_functions``.
+The general form is a loop's (``_collated_samples``): a working copy, which shares the frozen
+weights, takes an ordinary pass for each rank (``_replica``). ``_checks`` compares it with the
+user's own model. Pairs with a mean loss stay in two tensors (``_tensor_pairs``), and share one
+traced ``vmap`` (``_model_copies``) if that gives the same gradient. Running statistics are computed
+for each evaluation. A function of the rank uses the ``Loader`` of ``from_functions``.
 
 On a GPU, samples stay in its memory if they fit (``_resident``), the sizes of passes follow that
 memory (``_gpu_memory``), and a pass that recurs becomes a CUDA graph (``_graphs``). A graph or a

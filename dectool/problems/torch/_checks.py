@@ -15,10 +15,10 @@ from dectool.errors import ArgumentError
 from dectool.problems._arrays import FloatArray
 from dectool.problems.torch._accuracy import find_threshold
 from dectool.problems.torch._batches import are_equal, count_bytes, count_samples, is_pair
-from dectool.problems.torch._copies import Copies
 from dectool.problems.torch._forward import USE_COMPUTE_LOSS, find_logits
 from dectool.problems.torch._gpu_memory import Footprint, list_output_sizes
 from dectool.problems.torch._model import borrow_model, check_classes, list_trained
+from dectool.problems.torch._model_copies import Copies
 from dectool.problems.torch._padding import find_padding
 from dectool.problems.torch._reader import Samples
 from dectool.problems.torch._replica import Typical, split_inputs

@@ -13,8 +13,8 @@ from dectool._utils._types import T
 from dectool.problems._arrays import FloatArray
 from dectool.problems.torch._accuracy import count_correct, count_labeled, mask_ignored
 from dectool.problems.torch._batches import copy_batch
-from dectool.problems.torch._copies import PLAIN_SAMPLES, Copies, limit_threads, to_tensor
 from dectool.problems.torch._gpu_memory import Footprint, list_output_sizes, run_with_size
+from dectool.problems.torch._model_copies import PLAIN_SAMPLES, Copies, limit_threads, to_tensor
 from dectool.problems.torch._replica import Typical, uses_batch_statistics
 
 _SAMPLES = 4096

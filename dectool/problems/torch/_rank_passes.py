@@ -9,8 +9,8 @@ from typing import Any
 import torch
 
 from dectool._device_arrays._placement import is_device_array
-from dectool.problems.torch._copies import Copies
 from dectool.problems.torch._graphs import GraphedPasses, Job, Passes, Write, may_capture
+from dectool.problems.torch._model_copies import Copies
 from dectool.problems.torch._replica import Replica
 
 _BUSY = 1 << 24

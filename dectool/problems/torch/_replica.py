@@ -14,8 +14,8 @@ from typing import Any, final
 import torch
 
 from dectool._utils._torch_compat import NormBase, copy_tensors
-from dectool.problems._products import backward_twice
-from dectool.problems.torch._judging import judged_model
+from dectool.problems._hessian_products import backward_twice
+from dectool.problems.torch._evaluated_state import judged_model
 from dectool.problems.torch._model import copy_trained, list_trained
 from dectool.problems.torch._seeding import Seeder
 

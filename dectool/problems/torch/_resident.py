@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from dectool._device_arrays._mirrors import copy_to_device
+from dectool._device_arrays._host_views import copy_to_device
 from dectool._device_arrays._placement import is_device_array
 from dectool.problems._arrays import IndexArray
 from dectool.problems.torch._gpu_memory import read_memory

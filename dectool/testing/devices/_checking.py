@@ -30,7 +30,7 @@ from typing import Any, ClassVar, NamedTuple
 import numpy as np
 
 from dectool._utils._types import Bytes
-from dectool.backends.devices import _twins, _visibility
+from dectool.backends.devices import _reference_kernels, _visibility
 from dectool.backends.devices._device import (
     HANDLE,
     Device,
@@ -307,7 +307,7 @@ class CheckingDevice(Device):
         self, kernel: Kernel, out: MemoryRegion, inputs: Sequence[MemoryRegion], stream: Any
     ) -> None:
         """Run the twin of a kernel."""
-        self._do(stream, partial(_twins.run, kernel), out, *inputs)
+        self._do(stream, partial(_reference_kernels.run, kernel), out, *inputs)
 
     def _do(self, stream: PendingWork, function: Callable[..., None], *used: MemoryRegion) -> None:
         accesses = [self.access(memory, stream) for memory in used]

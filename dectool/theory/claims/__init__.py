@@ -17,11 +17,6 @@ from dectool.theory.claims._bias import (
     momentum_enlarges_the_bias,
 )
 from dectool.theory.claims._byzantine import clipping_bounds_byzantine_ranks
-from dectool.theory.claims._changing import (
-    averaging_needs_joint_connectivity,
-    descent_on_a_cycle_follows_its_period_map,
-    products_contract_by_the_product_of_factors,
-)
 from dectool.theory.claims._choco import (
     choco_gossip_keeps_its_bound,
     choco_gossip_slows_down_with_the_contraction,
@@ -85,6 +80,11 @@ from dectool.theory.claims._random_gossip import (
     matcha_contracts_as_planned,
     random_steps_contract_as_expected,
     randomized_gossip_contracts_in_mean_square,
+)
+from dectool.theory.claims._time_varying import (
+    averaging_needs_joint_connectivity,
+    descent_on_a_cycle_follows_its_period_map,
+    products_contract_by_the_product_of_factors,
 )
 from dectool.theory.claims._tracking_order import gradient_tracking_needs_one_over_p_steps
 from dectool.theory.claims._transient import (

@@ -17,7 +17,7 @@ from dectool.history import History
 from dectool.problems import Problem, Quadratic
 from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory._iteration import rate
-from dectool.theory.claims._given import (
+from dectool.theory.claims._arguments import (
     CURVATURES,
     resolve_quadratic,
     resolve_topologies,

@@ -20,7 +20,7 @@ from dectool.errors import ArgumentError, ArgumentTypeError, TopologyError
 from dectool.problems import Averaging
 from dectool.problems._oracle import Oracle
 from dectool.theory._evidence import Check, Curve, Evidence
-from dectool.theory.claims._given import resolve_topology
+from dectool.theory.claims._arguments import resolve_topology
 from dectool.theory.claims._trajectories import take_steps
 from dectool.topology import Topology, ring
 

@@ -24,7 +24,7 @@ from dectool.communicator import Communicator
 from dectool.errors import ArgumentTypeError, TopologyError
 from dectool.problems import Averaging, Problem, Quadratic
 from dectool.theory._evidence import Check, Evidence
-from dectool.theory.claims._given import check_three_ranks, resolve_topology
+from dectool.theory.claims._arguments import check_three_ranks, resolve_topology
 from dectool.theory.claims._samples import check_mean, copies, rank_curve, squares
 from dectool.topology import (
     Law,

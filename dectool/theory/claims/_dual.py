@@ -10,7 +10,7 @@ from dectool.errors import ArgumentError, TopologyError
 from dectool.problems import Problem
 from dectool.theory._evidence import Check, Evidence
 from dectool.theory._iteration import rate
-from dectool.theory.claims._given import resolve_quadratic, resolve_topology
+from dectool.theory.claims._arguments import resolve_quadratic, resolve_topology
 from dectool.theory.claims._linear import (
     blocks,
     collect_evidence,

@@ -16,7 +16,7 @@ from dectool.problems import Problem, Quadratic
 from dectool.theory._evidence import Check, Curve, Evidence, check_worst
 from dectool.theory._iteration import rate
 from dectool.theory._stability import largest_stable_lr
-from dectool.theory.claims._given import resolve_quadratic, resolve_stochastic, resolve_topology
+from dectool.theory.claims._arguments import resolve_quadratic, resolve_stochastic, resolve_topology
 from dectool.theory.claims._linear import (
     BlockForm,
     blocks,

@@ -9,7 +9,7 @@ import numpy as np
 from dectool._utils._checks import check_count
 from dectool._utils._types import Floats
 from dectool.theory._evidence import Check, Curve, Evidence, check_worst
-from dectool.theory.claims._given import resolve_topology
+from dectool.theory.claims._arguments import resolve_topology
 from dectool.theory.claims._trajectories import measure_product
 from dectool.topology import (
     Schedule,

@@ -15,7 +15,7 @@ from dectool.algorithms import Algorithm, ChebyshevGossip, Gossip, ShiftRegister
 from dectool.errors import ArgumentError, TopologyError
 from dectool.problems import Averaging
 from dectool.theory._evidence import Check, Curve, Evidence, check_worst
-from dectool.theory.claims._given import resolve_stochastic
+from dectool.theory.claims._arguments import resolve_stochastic
 from dectool.theory.claims._trajectories import iterates
 from dectool.topology import Topology, ring
 

@@ -12,7 +12,7 @@ from dectool._utils._types import Floats
 from dectool.problems import Problem, Quadratic
 from dectool.theory._evidence import Curve, Evidence, check_worst
 from dectool.theory._linearize import local_gradients
-from dectool.theory.claims._given import (
+from dectool.theory.claims._arguments import (
     resolve_problem,
     resolve_quadratic,
     resolve_stochastic,

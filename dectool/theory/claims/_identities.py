@@ -14,7 +14,7 @@ from dectool.errors import TopologyError
 from dectool.problems import Problem
 from dectool.theory._evidence import Check, Curve, Evidence, check_worst
 from dectool.theory._linearize import local_gradients
-from dectool.theory.claims._given import resolve_problem, resolve_stochastic, resolve_topology
+from dectool.theory.claims._arguments import resolve_problem, resolve_stochastic, resolve_topology
 from dectool.theory.claims._trajectories import iterates
 from dectool.topology import Topology, complete, exponential, path, ring
 

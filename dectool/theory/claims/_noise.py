@@ -18,7 +18,7 @@ from dectool.errors import ArgumentError, TopologyError
 from dectool.problems import Quadratic
 from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory._noise import steady_state
-from dectool.theory.claims._given import resolve_stochastic, resolve_topologies
+from dectool.theory.claims._arguments import resolve_stochastic, resolve_topologies
 from dectool.theory.claims._samples import DEVIATIONS
 from dectool.theory.claims._trajectories import take_steps
 from dectool.topology import Topology, complete, exponential, ring

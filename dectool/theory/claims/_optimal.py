@@ -17,7 +17,7 @@ from dectool.algorithms import MSDA, OPAPC, SSDA, Algorithm
 from dectool.errors import ArgumentError, TopologyError
 from dectool.problems import Quadratic
 from dectool.theory._evidence import Check, Curve, Evidence
-from dectool.theory.claims._given import resolve_topologies
+from dectool.theory.claims._arguments import resolve_topologies
 from dectool.topology import Topology, ring
 
 _CONDITIONS = (32.0, 64.0, 128.0)

@@ -14,7 +14,7 @@ from dectool.errors import ArgumentError, TopologyError
 from dectool.problems import Problem, Quadratic
 from dectool.theory._evidence import Check, Curve, Evidence, check_worst
 from dectool.theory._iteration import rate
-from dectool.theory.claims._given import resolve_quadratic, resolve_topology
+from dectool.theory.claims._arguments import resolve_quadratic, resolve_topology
 from dectool.theory.claims._linear import blocks
 from dectool.topology import Topology, ring
 

@@ -10,7 +10,7 @@ from dectool.algorithms import PushSum
 from dectool.errors import TopologyError
 from dectool.problems import Averaging
 from dectool.theory._evidence import Check, Curve, Evidence, check_worst
-from dectool.theory.claims._given import resolve_topology
+from dectool.theory.claims._arguments import resolve_topology
 from dectool.topology import Topology, from_graph
 
 _FLOOR = 1e-11

@@ -11,7 +11,7 @@ from dectool._utils._checks import check_count, check_float
 from dectool._utils._types import Floats
 from dectool.errors import TopologyError
 from dectool.theory._evidence import Check, Curve, Evidence
-from dectool.theory.claims._given import check_three_ranks, resolve_topology
+from dectool.theory.claims._arguments import check_three_ranks, resolve_topology
 from dectool.theory.claims._samples import check_mean, run_gossip, running_mean, squares
 from dectool.topology import (
     Schedule,

@@ -15,7 +15,7 @@ from dectool.errors import ArgumentError
 from dectool.problems import Quadratic
 from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory._iteration import rate
-from dectool.theory.claims._given import resolve_contracting
+from dectool.theory.claims._arguments import resolve_contracting
 from dectool.topology import Topology, ring
 
 

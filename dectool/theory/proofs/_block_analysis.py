@@ -10,7 +10,7 @@ from dectool.theory.proofs._block_certificate import BlockCertificate, Program, 
 from dectool.theory.proofs._block_slowest import search_blocks
 from dectool.theory.proofs._blocks import refuse_size, split_ranks
 from dectool.theory.proofs._cones import estimate_seconds
-from dectool.theory.proofs._limit import Limit
+from dectool.theory.proofs._conserved_quantities import Limit
 from dectool.theory.proofs._orbit import Orbit, find_orbit
 from dectool.theory.proofs._phases import list_phases
 from dectool.theory.proofs._slowest import SlowestProblem

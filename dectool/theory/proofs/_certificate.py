@@ -62,7 +62,7 @@ import numpy as np
 import scipy.linalg
 
 from dectool._utils._types import Floats
-from dectool.theory.proofs._limit import Limit
+from dectool.theory.proofs._conserved_quantities import Limit
 from dectool.theory.proofs._mixing import Mixing
 from dectool.theory.proofs._system import LinearSystem
 

@@ -21,14 +21,7 @@ from dectool.theory._arguments import check_algorithm
 from dectool.theory._linearize import local_gradients
 from dectool.theory.proofs._block_analysis import BlockAnalysis, Floor, Restless
 from dectool.theory.proofs._certificate import Ansatz, Certificate
-from dectool.theory.proofs._confirm import (
-    check_constants,
-    choose_example,
-    confirm_bound,
-    confirm_floor,
-    confirm_rate,
-)
-from dectool.theory.proofs._limit import find_limit
+from dectool.theory.proofs._conserved_quantities import find_limit
 from dectool.theory.proofs._problem_class import ProblemClass, define_class
 from dectool.theory.proofs._proof import Proof
 from dectool.theory.proofs._rounds import merge_rounds
@@ -37,6 +30,13 @@ from dectool.theory.proofs._solver import Prover
 from dectool.theory.proofs._symbols import Refusal
 from dectool.theory.proofs._system import LinearSystem
 from dectool.theory.proofs._tracing import extract_system
+from dectool.theory.proofs._validation import (
+    check_constants,
+    choose_example,
+    confirm_bound,
+    confirm_floor,
+    confirm_rate,
+)
 from dectool.theory.proofs.sublinear._measured import measure_problem
 from dectool.theory.proofs.sublinear._search import find_theorem
 from dectool.topology import Schedule, Topology

@@ -63,7 +63,7 @@ from dectool.theory.proofs._exact_recursion import (
 from dectool.theory.proofs._exact_reference import Reference, find_conserved
 
 
-class Window:
+class ExactWindow:
     """A step and what V remembers of earlier ones, in a part.
 
     Attributes:
@@ -168,7 +168,7 @@ class Checker:
         for index, part in enumerate(recursion.parts):
             conserved = find_conserved(recursion, part)
             windows = [
-                Window(recursion, self.certificate, Signals(part), conserved, t)
+                ExactWindow(recursion, self.certificate, Signals(part), conserved, t)
                 for t in range(len(self.steps))
             ]
             for t, window in enumerate(windows):
@@ -225,7 +225,7 @@ class Checker:
         weights = self._read_weights(data, signed=signed)
         return [combine([term]) for term in zip(weights, vector, strict=True)]
 
-    def _check_values(self, window: Window, t: int) -> None:
+    def _check_values(self, window: ExactWindow, t: int) -> None:
         """Require that no psi has a positive coefficient in (R1)."""
         now = self.steps[t].get("weights", [])
         then = self.steps[(t + 1) % len(self.steps)].get("weights", [])
@@ -246,7 +246,7 @@ class Checker:
 
     def _check_step(
         self,
-        window: Window,
+        window: ExactWindow,
         relations: list[Row],
         t: int,
         part: int,
@@ -275,20 +275,20 @@ class Checker:
             self._add_averages(form, window, channel, part - 1, intervals)
         require(form.is_negative(), f"V may not decrease as claimed in step {t}")
 
-    def _relate_arguments(self, window: Window) -> list[Row]:
+    def _relate_arguments(self, window: ExactWindow) -> list[Row]:
         """Return the combinations of the s of (R2) that are 0 after a step."""
         solved = eliminate(self._list_exact_errors(window))
         cases = [[substitute(row, solved) for row in after] for after in window.after]
         return find_relations(cases, len(cases[0]))
 
-    def _list_exact_errors(self, window: Window) -> list[Row]:
+    def _list_exact_errors(self, window: ExactWindow) -> list[Row]:
         """Return the errors whose bound in (R7) is 0."""
         bounds = {name: bound for name, (_, bound) in self.recursion.sectors.items()}
         bounds["noise"] = self.recursion.variance
         calls = [call for call in window.calls.values() if bounds.get(call.line.operator) == 0]
         return stack(map(self.recursion.compute_error, calls))
 
-    def _add_functions(self, form: Form, window: Window, multipliers: Data) -> None:
+    def _add_functions(self, form: Form, window: ExactWindow, multipliers: Data) -> None:
         """Add the inner products of (R4) to the form; a is ``None`` for the reference."""
         for a, b, multiplier in multipliers.get("pairs", []):
             _, y, u = window.get_gradient(b)
@@ -298,7 +298,7 @@ class Checker:
                 _, y, u = window.get_gradient(a)
                 form.add(-1, slope, add(self.recursion.L, y, -1, u))
 
-    def _add_operators(self, form: Form, window: Window, multipliers: Data) -> None:
+    def _add_operators(self, form: Form, window: ExactWindow, multipliers: Data) -> None:
         """Add the multiples of (R7), (R8) and (R9) to the form."""
         known = list(window.before)
         for name, call in window.calls.items():
@@ -325,7 +325,7 @@ class Checker:
     def _add_averages(
         self,
         form: Form,
-        window: Window,
+        window: ExactWindow,
         channel: Data,
         band: int,
         intervals: dict[str, tuple[Fraction, Fraction]],

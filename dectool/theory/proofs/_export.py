@@ -37,11 +37,11 @@ from dectool.theory.proofs import (
 from dectool.theory.proofs._block_analysis import Floor
 from dectool.theory.proofs._block_certificate import BlockCertificate
 from dectool.theory.proofs._certificate import Certificate
-from dectool.theory.proofs._drafts import GraphDrafter, draft_on_intervals
+from dectool.theory.proofs._conserved_quantities import Limit
 from dectool.theory.proofs._exact_recursion import Data, ProofError
 from dectool.theory.proofs._fractions import spell, to_fraction
-from dectool.theory.proofs._limit import Limit
 from dectool.theory.proofs._system import LinearSystem
+from dectool.theory.proofs._theorem_drafts import GraphDrafter, draft_on_intervals
 from dectool.theory.proofs.sublinear import (
     _exact_inequalities,
     _exact_setting,

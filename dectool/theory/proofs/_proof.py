@@ -28,8 +28,8 @@ from dectool.theory.proofs._block_analysis import Floor
 from dectool.theory.proofs._block_certificate import BlockCertificate, Program
 from dectool.theory.proofs._certificate import Certificate
 from dectool.theory.proofs._compressors import describe_operators
+from dectool.theory.proofs._conserved_quantities import Limit
 from dectool.theory.proofs._export import Script, write_bound
-from dectool.theory.proofs._limit import Limit
 from dectool.theory.proofs._mixing import DEFINITION_OF_J, Mixing, enclose
 from dectool.theory.proofs._slowest import SlowestProblem, represent
 from dectool.theory.proofs._system import LinearSystem

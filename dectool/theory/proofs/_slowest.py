@@ -16,7 +16,7 @@ from dectool._display._progress import refresh_progress
 from dectool._utils._types import Floats
 from dectool.problems import Curvature, Problem
 from dectool.theory._iteration import Iteration
-from dectool.theory.proofs._limit import Limit
+from dectool.theory.proofs._conserved_quantities import Limit
 from dectool.theory.proofs._mixing import EXACT_MEAN, Mixing
 from dectool.theory.proofs._symbols import Refusal
 from dectool.theory.proofs._system import Average, LinearSystem

@@ -12,7 +12,7 @@ from dectool.theory.proofs._block_certificate import BlockCertificate, Key, Prog
 from dectool.theory.proofs._certificate import Ansatz, Certificate, build_windows
 from dectool.theory.proofs._clarabel import MarginProgram
 from dectool.theory.proofs._cones import ConeProgram
-from dectool.theory.proofs._limit import Limit
+from dectool.theory.proofs._conserved_quantities import Limit
 from dectool.theory.proofs._system import LinearSystem
 
 _FLOOR_MARGIN = 1e-9

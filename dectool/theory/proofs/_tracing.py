@@ -28,13 +28,14 @@ from dectool.algorithms import Algorithm, State
 from dectool.algorithms._states import _like, _parts
 from dectool.errors import DectoolError
 from dectool.problems import L1, Composite, Quadratic
+from dectool.theory.proofs._conserved_quantities import remove_drift
 from dectool.theory.proofs._draws import check_distinct, check_outcomes, find_strides
-from dectool.theory.proofs._limit import remove_drift
+from dectool.theory.proofs._external_state import read_outside
 from dectool.theory.proofs._mixing import Mixing
 from dectool.theory.proofs._operators import Source
 from dectool.theory.proofs._outcomes import join_outcomes
-from dectool.theory.proofs._outside import read_outside
-from dectool.theory.proofs._repeats import remember_gradients
+from dectool.theory.proofs._push_sum import Weight
+from dectool.theory.proofs._repeated_gradients import remember_gradients
 from dectool.theory.proofs._replay import Replay
 from dectool.theory.proofs._symbols import REFUSALS, Counter, CounterUses, LinearForm, Refusal
 from dectool.theory.proofs._system import (
@@ -53,7 +54,6 @@ from dectool.theory.proofs._tracer import (
     refuse_batch_size,
 )
 from dectool.theory.proofs._tracing_oracle import TracingOracle
-from dectool.theory.proofs._weights import Weight
 from dectool.topology import Schedule, as_schedule, from_matrix
 
 _MOST_STEPS = 600

@@ -20,12 +20,12 @@ from dectool.communicator import Communicator
 from dectool.errors import ArgumentError
 from dectool.problems import Problem
 from dectool.problems._memory import check_memory
-from dectool.theory._coin import OVER_SEEDS, Coin, NoSingleMatrixError, create_draw_error
+from dectool.theory._affine_map import check_setting
+from dectool.theory._diagonal_blocks import warn_if_slow
 from dectool.theory._linearize import as_quadratic, is_quadratic
 from dectool.theory._period_map import WARM, PeriodMap
-from dectool.theory._probe import check_setting
+from dectool.theory._shared_coin import OVER_SEEDS, Coin, NoSingleMatrixError, create_draw_error
 from dectool.theory._slow_modes import check_graphs
-from dectool.theory._split import warn_if_slow
 from dectool.theory.random_graphs._decay import Decay
 from dectool.theory.random_graphs._errors import Moments, StepMaps, find_limit
 from dectool.theory.random_graphs._law_moments import Variance
@@ -34,7 +34,7 @@ from dectool.theory.random_graphs._steps import NeedsSampleError, Step, StepRead
 from dectool.topology import Schedule
 from dectool.topology._estimate import Estimate, EstimatedArray
 from dectool.topology.schedules._sample import Sample
-from dectool.topology.spectra._certainty import refuse_uncertain
+from dectool.topology.spectra._rounding_error import refuse_uncertain
 
 _ROWS = 64_000
 """Largest product of n d and the number of distinct graphs in a sample."""

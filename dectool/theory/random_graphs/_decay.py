@@ -22,7 +22,7 @@ from dectool.theory.random_graphs._subspaces import (
     remove_neutral,
     remove_redundant,
 )
-from dectool.topology.spectra._certainty import EPS, allow_error, compute_spectrum
+from dectool.topology.spectra._rounding_error import EPS, allow_error, compute_spectrum
 
 _RESOLUTION = 1e-9
 """Error of a rate that is accepted at any distance from 1."""

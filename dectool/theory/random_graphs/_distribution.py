@@ -12,9 +12,9 @@ from dectool._utils._types import T
 from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError
 from dectool.problems import Problem
-from dectool.problems.objectives._absent import NoProblem
+from dectool.problems.objectives._no_problem import NoProblem
 from dectool.theory._arguments import check_algorithm, check_problem
-from dectool.theory._coin import NoSingleMatrixError
+from dectool.theory._shared_coin import NoSingleMatrixError
 from dectool.theory.random_graphs._analysis import RandomGraphs, find_coin
 from dectool.theory.random_graphs._law_moments import Variance
 from dectool.theory.random_graphs._moments import check_size

@@ -24,9 +24,9 @@ from dectool.communicator import Communicator
 from dectool.errors import ArgumentError, DectoolError
 from dectool.problems._memory import check_memory
 from dectool.theory._arguments import is_floats
+from dectool.theory._diagonal_blocks import BasisChange, split_fields, visit
 from dectool.theory._period_map import LATER, WARM, ChangingError, PeriodMap, is_close, is_same
-from dectool.theory._split import BasisChange, split_fields, visit
-from dectool.theory._units import find_gradient_unit, find_units, spread_units
+from dectool.theory._scaling import find_gradient_unit, find_units, spread_units
 from dectool.theory.random_graphs._exchanges import OpenStep, Sparse, read_affine
 from dectool.theory.random_graphs._law_moments import Exchanges, LawMap, Variance
 from dectool.theory.random_graphs._moments import REMEDY, RandomMap, check_size, multiply

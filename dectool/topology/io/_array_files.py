@@ -11,7 +11,7 @@ from typing import Any, cast
 import numpy as np
 from scipy import sparse
 
-from dectool._io._source import Source
+from dectool._io._input_files import Source
 from dectool._utils._text import listing
 from dectool.errors import DataError
 

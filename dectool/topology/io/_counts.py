@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from dectool._tables import Record, number
 from dectool.errors import DataError
-from dectool.topology.io._listed import number_nodes
+from dectool.topology.io._edge_list import number_nodes
 
 _LABEL = re.compile(r"\b(?:nodes|vertices|edges|links|arcs)\b[:=]?|\b[nm] *[:=]", re.IGNORECASE)
 

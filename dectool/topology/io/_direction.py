@@ -10,7 +10,7 @@ from dectool.errors import TopologyError
 from dectool.topology._edges import Matrix
 from dectool.topology._repair import is_stochastic
 from dectool.topology._validation import as_csr
-from dectool.topology.io._listed import Listed
+from dectool.topology.io._edge_list import Listed
 
 if TYPE_CHECKING:
     import networkx as nx

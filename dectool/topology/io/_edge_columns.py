@@ -8,8 +8,8 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from dectool._tables import Record, number
+from dectool._tables._dialect import INDEX_NAMES
 from dectool._tables._header import check_repetition, counts
-from dectool._tables._shape import INDEX_NAMES
 from dectool.errors import DataError
 
 _SOURCES = {

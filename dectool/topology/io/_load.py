@@ -8,8 +8,8 @@ import warnings
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
+from dectool._io._input_files import FilePath, Source
 from dectool._io._paths import expand_home
-from dectool._io._source import FilePath, Source
 from dectool._utils._text import note_file_title
 from dectool.errors import TopologyError
 from dectool.topology._edges import Edges, of_graph
@@ -19,9 +19,9 @@ from dectool.topology._validation import as_csr, explain_largest_component
 from dectool.topology.graphs._undirected import DEFAULT
 from dectool.topology.io._convert import from_graph, from_matrix
 from dectool.topology.io._direction import orient_links, orient_matrix
+from dectool.topology.io._edge_list import Listed
 from dectool.topology.io._given_weights import check_unused_weights, read_adjacency
 from dectool.topology.io._labels import Named, normalize, numbering
-from dectool.topology.io._listed import Listed
 from dectool.topology.weights._rules import Weights
 
 if TYPE_CHECKING:

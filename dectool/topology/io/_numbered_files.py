@@ -8,7 +8,7 @@ from typing import Any
 
 from dectool._tables import Record, number
 from dectool.errors import DataError
-from dectool.topology.io._listed import Link, Listed, mix_links, number_nodes, rename_nodes
+from dectool.topology.io._edge_list import Link, Listed, mix_links, number_nodes, rename_nodes
 
 _PAJEK = re.compile(r"^[ \t]*\*vertices\b", re.IGNORECASE | re.MULTILINE)
 _WORD = re.compile(r'"((?:\\"|[^"])*)"|(\S+)')

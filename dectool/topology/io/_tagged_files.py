@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any
 
 from dectool.errors import DataError
-from dectool.topology.io._listed import Link, Listed, rename_nodes
+from dectool.topology.io._edge_list import Link, Listed, rename_nodes
 
 _GML = re.compile(r'^[ \t]*(?:\w+[ \t]+(?:"[^"\n]*"|[\d.]+)[ \t]+)*graph\s*\[', re.MULTILINE)
 _TOKEN = re.compile(r'#.*|"[^"]*"|[\[\]"]|[^\s\[\]"#]+')

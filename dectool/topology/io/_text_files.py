@@ -38,8 +38,8 @@ from dectool.topology.io._edge_columns import (
     names_edges,
     names_nodes,
 )
+from dectool.topology.io._edge_list import Link, Listed, mix_links
 from dectool.topology.io._labels import Named, match_columns
-from dectool.topology.io._listed import Link, Listed, mix_links
 from dectool.topology.io._unsupported import check_structure
 
 _BRACKETS = re.compile(r"\[([^\[\]]+)\]")

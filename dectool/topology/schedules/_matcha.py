@@ -24,7 +24,7 @@ from dectool.topology.schedules._activation import optimize_activation
 from dectool.topology.schedules._coloring import color_edges
 from dectool.topology.schedules._law import Law
 from dectool.topology.spectra import _spectrum
-from dectool.topology.spectra._guards import check_undirected
+from dectool.topology.spectra._arguments import check_undirected
 from dectool.topology.weights._rules import fill
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from dectool.topology._schedule import Schedule, check_schedule_seed, create_ran
 from dectool.topology._topology import Topology
 from dectool.topology.io._convert import connected_base, read_base
 from dectool.topology.spectra import _spectrum
-from dectool.topology.spectra._guards import check_undirected
+from dectool.topology.spectra._arguments import check_undirected
 from dectool.topology.weights._rules import fill, weigh
 
 if TYPE_CHECKING:

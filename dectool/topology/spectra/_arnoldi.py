@@ -31,7 +31,7 @@ import scipy  # it loads its slow submodules at their first use
 from dectool._display._progress import progress_bar, refresh_progress
 from dectool._utils._memory import memory_limit
 from dectool.topology._edges import Floats
-from dectool.topology.spectra import _certainty
+from dectool.topology.spectra import _rounding_error
 from dectool.topology.spectra._conserved import CONSERVED, nonconserved_basis
 
 Product = Callable[[Floats], Floats]
@@ -254,13 +254,15 @@ class _Arnoldi:
         )
         if is_certain and radius and not is_zero:
             core = basis.T @ H @ basis
-            is_certain = _certainty.is_certain(core, values[top], self._steps, allowed, self._noise)
+            is_certain = _rounding_error.is_certain(
+                core, values[top], self._steps, allowed, self._noise
+            )
         condition = float(conditions[[top, *conserved]].max())
         return RateEstimate(rate, error, is_certain, condition, count > 0)
 
     def _allow(self, rate: float) -> float:
         """Return the largest error of a certain rate."""
-        return _certainty.allow_error(rate, max(self._margin, self._tolerance / self._steps))
+        return _rounding_error.allow_error(rate, max(self._margin, self._tolerance / self._steps))
 
     def _excludes(self, radius: float, roots: Any) -> bool:
         """Return whether |p| on a circle is too large for an eigenvalue of an ordinary weight."""

@@ -17,7 +17,7 @@ from dectool.topology._edges import Floats, Matrix
 from dectool.topology._schedule import Schedule
 from dectool.topology._topology import Topology
 from dectool.topology.schedules._basic import as_schedule
-from dectool.topology.spectra._guards import period_of
+from dectool.topology.spectra._arguments import period_of
 from dectool.topology.spectra._lanczos import generic, is_nilpotent
 from dectool.topology.spectra._spectrum import apply_steps
 

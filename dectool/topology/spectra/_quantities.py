@@ -21,13 +21,13 @@ from dectool.topology._validation import TOLERANCE
 from dectool.topology.io._argument import convert_topology
 from dectool.topology.schedules._sampled_law import SampledLaw
 from dectool.topology.spectra import _spectrum
-from dectool.topology.spectra._circulant import circulant_eigenvalues
-from dectool.topology.spectra._guards import (
+from dectool.topology.spectra._arguments import (
     check_doubly_stochastic,
     check_markov,
     check_size,
     period_of,
 )
+from dectool.topology.spectra._circulant import circulant_eigenvalues
 from dectool.topology.spectra._mean_square import find_moments, measure_contraction
 
 _WORK = 20_000_000_000

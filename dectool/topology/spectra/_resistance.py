@@ -11,7 +11,7 @@ from dectool.errors import ArgumentError, TopologyError
 from dectool.topology._edges import Floats, Ints, Matrix, to_matrix
 from dectool.topology._topology import Topology
 from dectool.topology.io._one_graph import convert_graph
-from dectool.topology.spectra._guards import check_size, check_undirected
+from dectool.topology.spectra._arguments import check_size, check_undirected
 from dectool.topology.spectra._lanczos import Operator, cheap_to_factor, positive_factor
 
 _CLOSE = 1e-13

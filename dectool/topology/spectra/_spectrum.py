@@ -15,14 +15,6 @@ from dectool.errors import TopologyError
 from dectool.topology._edges import Floats, Matrix, with_data
 from dectool.topology._validation import TOLERANCE
 from dectool.topology.spectra._arnoldi import estimate_rate
-from dectool.topology.spectra._certainty import (
-    Spectrum,
-    allow_error,
-    compute_spectrum,
-    confirm,
-    label_blocks,
-    split_and_scale,
-)
 from dectool.topology.spectra._lanczos import (
     cheap_to_factor,
     gap_by_factor,
@@ -31,6 +23,14 @@ from dectool.topology.spectra._lanczos import (
     lanczos,
     second,
     smallest_by_factor,
+)
+from dectool.topology.spectra._rounding_error import (
+    Spectrum,
+    allow_error,
+    compute_spectrum,
+    confirm,
+    label_blocks,
+    split_and_scale,
 )
 
 DENSE = 500

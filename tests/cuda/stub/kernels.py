@@ -13,7 +13,7 @@ from typing import NamedTuple
 import torch
 
 from dectool.backends.devices._device import KernelSequence
-from dectool.backends.devices._module import KernelModule
+from dectool.backends.devices._kernel_module import KernelModule
 
 _stub = ctypes.CDLL("libcuda.so.1")
 _stub.stub_count.restype = ctypes.c_long

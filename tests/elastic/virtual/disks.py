@@ -12,19 +12,19 @@ from unittest import mock
 
 from dectool.communicator import _stop
 from dectool.errors import DectoolError
-from dectool.optim._checkpoint import _of_run, _storage
+from dectool.optim._checkpoint import _elastic_run, _storage
 from dectool.optim._checkpoint._manifest import MANIFEST, rank_file
 from dectool.optim._engine import _plain_optimizers
 from dectool.optim._engine._iterations import Iterations
 from dectool.optim._recovery import _checkpointer, _identity
-from dectool.optim._recovery._founding import StartFinder
+from dectool.optim._recovery._newest_state import StartFinder
 
 
 class File(NamedTuple):
     """A rank's file that is complete, and listed in its manifest."""
 
     directory: Path
-    part: _of_run.Part
+    part: _elastic_run.Part
 
 
 class Start(NamedTuple):
@@ -96,7 +96,7 @@ class Disks:
             (_identity, "secrets", tokens),
             (_checkpointer, "secrets", tokens),
             (_storage, "write", self._wrap_write(_storage.write)),
-            (_of_run, "publish_part", self._wrap_publish(_of_run.publish_part)),
+            (_elastic_run, "publish_part", self._wrap_publish(_elastic_run.publish_part)),
             (StartFinder, "find", self._wrap_find(StartFinder.find)),
             # All virtual processes share these globals.
             (_stop, "defer_to_checkpointer", lambda: None),

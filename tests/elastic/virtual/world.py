@@ -14,7 +14,7 @@ from unittest import mock
 
 import dectool
 from dectool.backends._jobs import _records
-from dectool.backends.elastic import _child, _failures, _transfer, _worker
+from dectool.backends.elastic import _child, _failures, _state_transfer, _worker
 from dectool.backends.elastic._errors import RunFinishedError
 from dectool.backends.elastic._events import LOSSES, VERDICTS, LogEntry, logger
 from dectool.backends.elastic._options import Location
@@ -239,7 +239,7 @@ class World:
                 "Session": lambda *args, **options: devices,
                 **dict.fromkeys(["own_device", "has_device", "install"], lambda *args: None),
             },
-            _transfer: {"PIECE": PIECE, "WINDOW": WINDOW},
+            _state_transfer: {"PIECE": PIECE, "WINDOW": WINDOW},
             _failures: {"faulthandler": SimpleNamespace(dump_traceback=lambda file: None)},
             logger: {"handle": self._log},
         }

@@ -6,7 +6,7 @@ import pytest
 from dectool import algorithms, problems, topology
 from dectool.errors import ArgumentError, ArgumentTypeError, TopologyError
 from dectool.theory import claims
-from dectool.theory.claims import _changing, _finite_time
+from dectool.theory.claims import _finite_time, _time_varying
 from tests.theory.q8 import QUADRATIC as EIGHT
 
 
@@ -148,7 +148,7 @@ def test_products_contract(schedule):
 def test_smaller_factors_are_seen(monkeypatch):
     schedule = topology.periodic([topology.complete(6).lazy(), topology.star(6)])
     claim = claims.products_contract_by_the_product_of_factors
-    monkeypatch.setattr(_changing, "dobrushin", lambda W: 0.9 * topology.dobrushin(W))
+    monkeypatch.setattr(_time_varying, "dobrushin", lambda W: 0.9 * topology.dobrushin(W))
     assert "FAIL Dobrushin" in claim(schedule, steps=4).verdict.text
     monkeypatch.undo()
     assert claim(schedule, steps=4).verdict
@@ -164,13 +164,13 @@ def test_joint_connectivity(graph):
 
 
 def test_parts_that_are_connected_are_seen(monkeypatch):
-    monkeypatch.setattr(_changing, "_without_bridges", lambda step: step)
+    monkeypatch.setattr(_time_varying, "_without_bridges", lambda step: step)
     assert not claims.averaging_needs_joint_connectivity().verdict
     monkeypatch.undo()
-    never = _changing._without_bridges
+    never = _time_varying._without_bridges
     dealt = topology.b_connected
     monkeypatch.setattr(
-        _changing,
+        _time_varying,
         "b_connected",
         lambda graph, window, seed: topology.Schedule(
             lambda k: never(dealt(graph, window, seed=seed).at(k)),
@@ -222,7 +222,7 @@ def test_descent_on_another_number_of_ranks():
 
 
 def test_another_descent_is_seen(monkeypatch):
-    monkeypatch.setattr(_changing, "ATC", algorithms.CTA)
+    monkeypatch.setattr(_time_varying, "ATC", algorithms.CTA)
     found = claims.descent_on_a_cycle_follows_its_period_map()
     assert "FAIL iterates" in found.verdict.text
 

@@ -13,8 +13,8 @@ import pytest
 import dectool
 from dectool import algorithms, compression, problems, theory, topology
 from dectool.algorithms import Algorithm, State
+from dectool.theory.proofs._external_state import read_outside
 from dectool.theory.proofs._mixing import Mixing
-from dectool.theory.proofs._outside import read_outside
 from dectool.theory.proofs._tracing import extract_system
 from tests.theory.proofs.methods import HeavyBall, Tracking
 

@@ -20,7 +20,7 @@ from dectool.communicator import Communicator, Request, _ambient
 from dectool.communicator.altered._access import unaltered
 from dectool.communicator.operations._group import GroupMember
 from dectool.compat.bluefog.common.topology_util import GetRecvWeights
-from dectool.compat.bluefog.torch._claims import Claims
+from dectool.compat.bluefog.torch._parameter_owners import Claims
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.topology import TOLERANCE, Topology
 

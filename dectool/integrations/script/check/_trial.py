@@ -21,8 +21,8 @@ from dectool._training import _torch_compat
 from dectool._training._training_events import StepArguments, subscribe_to_steps
 from dectool._utils._torch_compat import graph_task_id
 from dectool.integrations.script import _state
-from dectool.integrations.script.check._pace import PaceRecorder
 from dectool.integrations.script.check._shards import ShardLayout, Sketch, is_fsdp1
+from dectool.integrations.script.check._step_timer import PaceRecorder
 from dectool.integrations.script.clock import _clock
 from dectool.optim._ddp._optimizer_hooks import call_after_closure
 from dectool.optim._params._parameters import parameters_of

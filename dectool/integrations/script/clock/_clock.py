@@ -24,7 +24,7 @@ from dectool._training._script_patches import CLOCKS
 from dectool._training.processes._stopwatch import Stopwatch
 from dectool.communicator import _stop
 from dectool.errors import ArgumentError
-from dectool.integrations.script._lines import package
+from dectool.integrations.script._user_lines import package
 from dectool.integrations.script.clock import _readings
 
 if TYPE_CHECKING:

@@ -15,9 +15,9 @@ from typing import Any, final
 
 from dectool._training import _torch_compat
 from dectool._training.processes._stopwatch import own_time
-from dectool.communicator._shelter import replace_worker_loop, run_loader_worker
+from dectool.communicator._loader_signals import replace_worker_loop, run_loader_worker
 from dectool.communicator._timeline import Number, maximum
-from dectool.integrations.script._children import CallOnLoad
+from dectool.integrations.script._child_processes import CallOnLoad
 from dectool.integrations.script.clock import _clock, _readings
 
 _durations: dict[tuple[int, int], tuple[float, float]] = {}

@@ -18,8 +18,8 @@ from dectool._training.retiming._recording import SIMULATOR_PACKAGES
 from dectool._utils._installed import is_installed
 from dectool.communicator import Clock
 from dectool.comparison.verdict._bandwidths import LIBRARY_CLOCK
-from dectool.integrations.script._lines import is_scripts
-from dectool.integrations.script.clock._flow import find_printed
+from dectool.integrations.script._user_lines import is_scripts
+from dectool.integrations.script.clock._printed_values import find_printed
 
 _PASSING = (*SIMULATOR_PACKAGES, "dectool.integrations.script.clock._clock")
 """Modules through which a reading passes on its way to the reader."""

@@ -19,12 +19,12 @@ from dectool._training.replay._collectives import (
     ScriptCall,
 )
 from dectool._utils._types import T
-from dectool.communicator import Communicator, Request, _surviving
+from dectool.communicator import Communicator, Request, _survivor_requests
 from dectool.communicator.operations._membership import Reliable
 from dectool.communicator.operations._survivors import RETURNS, Fallible
 from dectool.errors import AdviceWarning, ContractError, PeerLostError
 from dectool.integrations.script import _state
-from dectool.integrations.script._lines import (
+from dectool.integrations.script._user_lines import (
     THROUGH,
     calling_line,
     innermost_line,
@@ -123,7 +123,7 @@ def start_among_survivors(
         comm._members = tuple(givers)
         return result
 
-    return _surviving.start(
+    return _survivor_requests.start(
         comm,
         lambda ops, _, ranks: run(comm._group(ops), ranks),
         (),

@@ -26,7 +26,7 @@ from dectool._utils._types import T
 from dectool.communicator import Communicator, Request, _stop
 from dectool.errors import ArgumentError, PeerLostError
 from dectool.integrations.script import _state
-from dectool.integrations.script._lines import calling_line
+from dectool.integrations.script._user_lines import calling_line
 from dectool.integrations.script.clock import _clock
 from dectool.integrations.script.distributed import _dry_calls
 from dectool.integrations.script.distributed._messages import AnySource, open_mailboxes

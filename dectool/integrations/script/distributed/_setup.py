@@ -23,7 +23,7 @@ from dectool.backends.devices._visibility import has_device
 from dectool.communicator import _ambient
 from dectool.errors import ArgumentError
 from dectool.integrations.script import _plain_ddp, _state
-from dectool.integrations.script._lines import package
+from dectool.integrations.script._user_lines import package
 from dectool.integrations.script.distributed import _objects, _store, _threads
 from dectool.integrations.script.distributed._group import NAME, ScriptProcessGroup
 from dectool.integrations.script.distributed._work import finish_collectives, timeouts

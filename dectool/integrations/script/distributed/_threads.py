@@ -22,7 +22,7 @@ from dectool._utils._unpickling import unpickle
 from dectool.communicator import ByMessages, Channel, Clock, Communicator, Message, Pending
 from dectool.errors import DeadlockError, UnsupportedOperation
 from dectool.integrations.script import _state
-from dectool.integrations.script._lines import calling_line
+from dectool.integrations.script._user_lines import calling_line
 from dectool.integrations.script.clock import _clock
 from dectool.integrations.script.distributed import _store
 from dectool.integrations.script.distributed._dry_calls import is_alone

@@ -13,8 +13,8 @@ from typing import Any, NamedTuple, cast
 
 from dectool._utils._warnings import Advice
 from dectool.communicator._step_counts import FIX, describe_counts
-from dectool.integrations.script._lines import IN_BATCH_NORM, THROUGH
 from dectool.integrations.script._report import RankReport
+from dectool.integrations.script._user_lines import IN_BATCH_NORM, THROUGH
 
 _MOST_LINES = 3
 _FREQUENT = "the script's own collectives make all ranks wait in most steps"

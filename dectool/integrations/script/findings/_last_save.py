@@ -33,10 +33,10 @@ from dectool._training.replay._dry_files import _is_own_call
 from dectool._training.replay._file_routes import locate
 from dectool._user_code._files import WRITES, to_absolute
 from dectool.integrations.script import _state
-from dectool.integrations.script._lines import calling_line
+from dectool.integrations.script._user_lines import calling_line
 from dectool.integrations.script.clock import _clock
 from dectool.integrations.script.findings import _saving
-from dectool.integrations.script.findings._contents import (
+from dectool.integrations.script.findings._saved_weights import (
     Contents,
     has_weights_in_bytes,
     inspect_value,
@@ -205,7 +205,7 @@ def _is_unchanged(stepper: StrategyStepper) -> bool:
 
 def allgather_json(rank: _state.RankContext, value: object) -> list[Any]:
     """Return each surviving rank's value, which must be JSON-serializable; collective."""
-    from dectool.optim._checkpoint._together import LiveRanks
+    from dectool.optim._checkpoint._collectives import LiveRanks
     from dectool.optim._params._collectives import run_among_survivors
 
     gathered = run_among_survivors(

@@ -23,7 +23,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from dectool._training import _torch_compat
 from dectool.communicator import Communicator, when_imported
 from dectool.integrations.script import _state
-from dectool.integrations.script._lines import calling_line
+from dectool.integrations.script._user_lines import calling_line
 from dectool.integrations.script.clock import _clock
 from dectool.integrations.script.findings._findings import Digest, ModelDigests
 

@@ -20,7 +20,7 @@ import torch
 
 from dectool._training._tensors import find_leaves
 from dectool.integrations.script import _state
-from dectool.integrations.script._lines import calling_line
+from dectool.integrations.script._user_lines import calling_line
 from dectool.integrations.script.clock import _clock
 from dectool.integrations.script.findings import _replicas
 from dectool.integrations.script.findings._findings import SAVED_COPY, Replicas

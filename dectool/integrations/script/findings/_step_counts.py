@@ -26,7 +26,7 @@ from dectool._training._training_events import (
 )
 from dectool._utils._torch_compat import graph_task_id
 from dectool.integrations.script import _state
-from dectool.integrations.script._lines import calling_line
+from dectool.integrations.script._user_lines import calling_line
 from dectool.integrations.script.clock import _clock
 from dectool.integrations.script.findings._findings import StepFindings
 

@@ -19,7 +19,7 @@ from dectool._training._torch_compat import alias_in_torchscript
 from dectool._utils._patches import Patch
 from dectool.errors import UnsupportedOperation
 from dectool.integrations.script import _state
-from dectool.integrations.script._lines import package
+from dectool.integrations.script._user_lines import package
 
 _INSIDE = frozenset({"torch", "dectool", "functorch", "triton"})
 _DEVICE = torch.device  # the virtual GPU makes each later look-up of this name a Python call

@@ -21,7 +21,7 @@ from dectool._training._script_patches import GPU_QUERIES, GPU_RUNTIME
 from dectool._utils._memory import resident_bytes
 from dectool.errors import ArgumentError
 from dectool.integrations.script import _state
-from dectool.integrations.script._lines import serve_by_caller
+from dectool.integrations.script._user_lines import serve_by_caller
 from dectool.integrations.script.clock import _clock, _readings
 from dectool.integrations.script.distributed import finish_collectives
 from dectool.integrations.script.gpu._patching import answer, is_outside, replace

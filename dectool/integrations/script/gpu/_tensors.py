@@ -26,7 +26,7 @@ from dectool._training._script_patches import (
 )
 from dectool._training._torch_compat import map_default_devices, operators_with_device
 from dectool.communicator import when_imported
-from dectool.integrations.script._lines import serve_by_caller
+from dectool.integrations.script._user_lines import serve_by_caller
 from dectool.integrations.script.gpu._patching import (
     is_outside,
     map_device,

@@ -16,8 +16,8 @@ from dectool._studies._trial import Outcome
 from dectool._training.studies._logs import RankLog, curves_of, records_of
 from dectool.comparison._run import COSTS
 from dectool.errors import ArgumentError
-from dectool.integrations.script.study import _pairs
-from dectool.integrations.script.study._pairs import Pair, to_key
+from dectool.integrations.script.study import _output_parser
+from dectool.integrations.script.study._output_parser import Pair, to_key
 
 _PLAIN_NAME = re.compile(r"[^\W\d](?:[\w @/%.:=-]|\((?:[A-Za-z]+|%)\))*")
 _REST_OF_NUMBER = re.compile(r"\d*(?:\.\d+)?(?:e[-+]?\d+)?", re.IGNORECASE)
@@ -99,12 +99,16 @@ class _Series:
         A score whose name does not say counts, unless it is reported like that of a training batch:
         in a progress line, beside a loss, or in most steps.
         """
-        if _pairs.is_held_out(self.label):
+        if _output_parser.is_held_out(self.label):
             return True
         is_of_batch = (
-            self.last.is_partial or _pairs.is_loss(self.last.line) or 2 * len(self.pairs) > steps
+            self.last.is_partial
+            or _output_parser.is_loss(self.last.line)
+            or 2 * len(self.pairs) > steps
         )
-        return _pairs.is_score(self.name) and not (is_of_batch or _pairs.is_training(self.label))
+        return _output_parser.is_score(self.name) and not (
+            is_of_batch or _output_parser.is_training(self.label)
+        )
 
     def can_rank(self, first: int, stop: int) -> bool:
         """Return whether this metric can rank runs, judging by one from step ``first`` to ``stop``.
@@ -113,7 +117,7 @@ class _Series:
         time, or be a single final value whose name tells which direction is better.
         """
         values = {repr(next(iter(self.select(step).values())).value) for step in self.pairs}
-        is_known = _pairs.is_score(self.name) or _pairs.is_loss(self.name)
+        is_known = _output_parser.is_score(self.name) or _output_parser.is_loss(self.name)
         is_result = len(values) > 1 or (len(self.pairs) == 1 and is_known)
         reaches_end = max(self.pairs) - first >= _NEAR_END * (stop - first)
         return self.is_evaluation(stop - first) and is_result and reaches_end
@@ -295,20 +299,22 @@ class Metrics:
 
         for rank, log in enumerate(outcome["logs"].values()):
             for step, text in log["output"].items():
-                plain = _pairs.to_plain(text)
+                plain = _output_parser.to_plain(text)
                 is_time_at = _mark_times(plain, time_patterns)
                 for column, (pattern, group) in self._groups.items():
                     for pair, end in _match_pairs(column, pattern, group, plain):
                         series = add(matched, column, int(step), rank, pair)
                         series.is_timed |= any(is_time_at[pair.position : end])
-                for pair in _pairs.find_pairs(plain):
+                for pair in _output_parser.find_pairs(plain):
                     key = to_key(pair.label)
-                    is_metric = not pair.has_unit and _pairs.is_metric(pair.label, pair.name)
+                    is_metric = not pair.has_unit and _output_parser.is_metric(
+                        pair.label, pair.name
+                    )
                     if is_metric or key.endswith(wanted):
                         series = add(printed, key, int(step), rank, pair)
                         series.is_timed |= bool(is_time_at[pair.position])
             for tag, rows in json.loads(log.get("scalars", "{}")).items():
-                if _pairs.is_metric(tag, tag) or to_key(tag).endswith(wanted):
+                if _output_parser.is_metric(tag, tag) or to_key(tag).endswith(wanted):
                     for step, value in rows:
                         series = add(logged, to_key(tag), step, rank, Pair(tag, tag, value, 0, tag))
                         # Nothing tells a logged time but its name.
@@ -338,7 +344,7 @@ class Metrics:
         others = {
             _to_column(key): series
             for key, series in sorted(by_key.items(), key=lambda item: _order(item[1]))
-            if _pairs.is_metric(series.label, series.name)
+            if _output_parser.is_metric(series.label, series.name)
             and max(series.pairs) > first  # or it is a setting, such as eval_delay=0
             and _to_column(key) not in taken
             and all(series is not named for named in chosen.values())
@@ -348,7 +354,7 @@ class Metrics:
         if len(log["loss"]):
             others.pop("printed_loss", None)
         else:
-            candidates += [column for column in others if _pairs.is_loss(column)]
+            candidates += [column for column in others if _output_parser.is_loss(column)]
         metric = next(iter([*self.names, *candidates]), "loss")
         # Values that depend on the clock would keep the run from being timed on another network.
         needs_timed = not self.names and metric in others and others[metric].is_timed
@@ -370,12 +376,14 @@ def _order(series: _Series) -> tuple[object, ...]:
     Held-out metrics come first, with scores that are rarely computed in training; then totals,
     values that do not depend on the clock, and those with one value per step. The name breaks ties.
     """
-    is_held_out = _pairs.is_held_out(series.label) or _pairs.is_main_score(series.name)
+    is_held_out = _output_parser.is_held_out(series.label) or _output_parser.is_main_score(
+        series.name
+    )
     # In most steps, it was printed with several different values.
     is_ambiguous = 2 * len(series.rivals) > len(series.pairs)
     doubts = series.last.is_partial, series.is_timed, is_ambiguous
-    origin = _pairs.is_training(series.label), not is_held_out
-    return *origin, *doubts, *_pairs.order_by_name(series.label)
+    origin = _output_parser.is_training(series.label), not is_held_out
+    return *origin, *doubts, *_output_parser.order_by_name(series.label)
 
 
 def _look_up(key: str, by_key: Mapping[str, _Series]) -> _Series | None:
@@ -387,14 +395,14 @@ def _look_up(key: str, by_key: Mapping[str, _Series]) -> _Series | None:
     keys = {key, f"{key}_epoch"}  # Lightning's name for the mean of a value that it logs by step
     exact = [series for label, series in by_key.items() if keys & {label, to_key(series.name)}]
     # A label that looks like no metric is accepted only if there is no other exact match.
-    exact = [series for series in exact if not _pairs.is_excluded(series.label)] or exact
+    exact = [series for series in exact if not _output_parser.is_excluded(series.label)] or exact
     by_suffix = [
         series
         for label, series in by_key.items()
-        if label.endswith(f"_{key}") and not _pairs.is_excluded(series.label)
+        if label.endswith(f"_{key}") and not _output_parser.is_excluded(series.label)
     ]
     matches = exact or (by_suffix if len(by_suffix) == 1 else [])
-    held_out = [series for series in matches if _pairs.is_held_out(series.label)]
+    held_out = [series for series in matches if _output_parser.is_held_out(series.label)]
     return min(held_out or matches, key=_order, default=None)
 
 
@@ -416,17 +424,17 @@ def _match_pairs(
     If the group ends within a number, such as before its exponent, the rest is read from the text.
     """
     for match in pattern.finditer(text):
-        if number := _pairs.NUMBER.search(match[group] or ""):
+        if number := _output_parser.NUMBER.search(match[group] or ""):
             start, end = match.span(group)
             digits = number[0]
             if start + number.end() == end and digits[-1].isdigit():  # the group may cut it short
                 rest = _REST_OF_NUMBER.match(text, end)
-                whole = _pairs.NUMBER.match(digits + (rest[0] if rest else ""))
+                whole = _output_parser.NUMBER.match(digits + (rest[0] if rest else ""))
                 digits = whole[0] if whole else digits
             stop = text.find("\n", end)
             line = text[text.rfind("\n", 0, start) + 1 : stop if stop >= 0 else None].strip()
             is_partial = bool(_PROGRESS.search(line))
-            pair = Pair(column, column, _pairs.to_float(digits), start, line, is_partial)
+            pair = Pair(column, column, _output_parser.to_float(digits), start, line, is_partial)
             yield pair, end
 
 

@@ -24,7 +24,7 @@ from dectool._training.retiming._log import RunLog
 from dectool._training.retiming._recording import logging_run
 from dectool._training.studies._loss_scales import FirstLoss
 from dectool._training.studies._retiming import Stamps, evaluate_tapes, store_timing
-from dectool._training.studies._training import StrategyEntry, Trainable
+from dectool._training.studies._study import StrategyEntry, Trainable
 from dectool._user_code._files import digest
 from dectool._utils._processes import start_method
 from dectool.backends._jobs._worker_process import record_runtime_warnings

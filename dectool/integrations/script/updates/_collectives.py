@@ -18,7 +18,7 @@ from dectool._training._script_patches import UPDATE_COLLECTIVES
 from dectool._training._tensors import find_tensors
 from dectool.errors import UnsupportedOperation
 from dectool.integrations.script import _state
-from dectool.integrations.script._lines import calling_line, package, read_marker
+from dectool.integrations.script._user_lines import calling_line, package, read_marker
 from dectool.integrations.script.updates import _traffic
 from dectool.integrations.script.updates._optimizers import Scope, current_scope, refuse_root
 from dectool.integrations.script.updates._reduction import own

@@ -16,7 +16,7 @@ from dectool._training._training_events import (
 )
 from dectool.errors import ContractError
 from dectool.integrations.script import _state
-from dectool.integrations.script._lines import is_in_source, read_marker
+from dectool.integrations.script._user_lines import is_in_source, read_marker
 from dectool.integrations.script.findings._findings import SUMMED_SHARDS
 from dectool.integrations.script.updates._reduction import ASK, own
 from dectool.integrations.script.updates._workers import list_worker_ranks

@@ -7,6 +7,6 @@ changed in these objects, and ``_frozen`` guards the weights that all ranks shar
 
 The rank's oracle owns these objects, and the reporter builds the state from them at a record. Only
 a subclass with its own ``init`` or ``step`` gets the whole state in each round. Each record also
-gets the ranks' buffers and attributes, from which ``_judged`` builds the model that the metrics
-evaluate.
+gets the ranks' buffers and attributes, from which ``_evaluated_model`` builds the model that the
+metrics evaluate.
 """

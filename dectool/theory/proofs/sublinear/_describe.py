@@ -11,13 +11,13 @@ from typing import Any
 import numpy as np
 
 from dectool.theory.proofs._blocks import find_bases, find_kernel
-from dectool.theory.proofs._drafts import name_compressor
 from dectool.theory.proofs._exact_recursion import Data
 from dectool.theory.proofs._fractions import spell
 from dectool.theory.proofs._mixing import EXACT_MEAN, MOST_DENSE, Mixing
 from dectool.theory.proofs._operators import Call
 from dectool.theory.proofs._symbols import Refusal
 from dectool.theory.proofs._system import LinearStep, LinearSystem
+from dectool.theory.proofs._theorem_drafts import name_compressor
 from dectool.theory.proofs._transcript import Action, Cases, Transcript
 from dectool.topology import Schedule
 

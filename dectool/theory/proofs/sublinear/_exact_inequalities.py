@@ -64,7 +64,7 @@ from dectool.theory.proofs.sublinear._exact_window import (
     Pair,
     Point,
     Reference,
-    Window,
+    StepWindow,
     list_windows,
     measure,
     weigh,
@@ -113,14 +113,14 @@ def value(name: str) -> Sum:
     return Sum(values={name: Fraction(1)})
 
 
-def gap(w: Window, a: Point, e: Point) -> Sum:
+def gap(w: StepWindow, a: Point, e: Point) -> Sum:
     """Return equation (4)."""
     slope = add(1, e.u, -w.setting.mu, e.y)
     shift = add(1, add(1, e.y, -1, e.u), -1, add(1, a.y, -1, a.u))
     return value(a.name) - value(e.name) + Sum((1, slope, shift))
 
 
-def bregman(w: Window, a: Point) -> Sum:
+def bregman(w: StepWindow, a: Point) -> Sum:
     """Return D(a), from the definition of psi."""
     mu = w.setting.mu
     return 1 / (1 - mu) * (value(a.name) + HALF * square(add(1, a.u, -mu, a.y))) + mu / 2 * square(
@@ -128,12 +128,12 @@ def bregman(w: Window, a: Point) -> Sum:
     )
 
 
-def excess(w: Window, a: Point) -> Sum:
+def excess(w: StepWindow, a: Point) -> Sum:
     """Return equation (5)."""
     return value("delta") - Sum((1, w.s, a.y)) + bregman(w, a)
 
 
-def height(w: Window, a: Point) -> Sum:
+def height(w: StepWindow, a: Point) -> Sum:
     """Return equation (6): the excess, less what a gradient step would gain."""
     slope = add(1, a.u, -1, w.s)
     return excess(w, a) - HALF * square(
@@ -141,17 +141,17 @@ def height(w: Window, a: Point) -> Sum:
     )
 
 
-def error(w: Window, a: Point) -> Sum:
+def error(w: StepWindow, a: Point) -> Sum:
     """Return the error of (8) at a shared point."""
     return excess(w, a) if w.setting.is_convex else square(w.setting.take_mean(add(1, w.b, 1, a.u)))
 
 
-def heterogeneity(w: Window, a: Point) -> Sum:
+def heterogeneity(w: StepWindow, a: Point) -> Sum:
     """Return the variance of the local gradients at a shared point, or if convex at x*."""
     return square(w.setting.take_deviation(add(1, w.b, 1, w.s if w.setting.is_convex else a.u)))
 
 
-def approach(w: Window) -> Sum:
+def approach(w: StepWindow) -> Sum:
     """Return equation (13)."""
     chances = [ending.chance for ending in w.endings]
     expected = weigh(chances, (ending.moved.y for ending in w.endings), 1)[0]
@@ -173,7 +173,7 @@ def approach(w: Window) -> Sum:
     return total
 
 
-def list_independent(w: Window, rows: range) -> list[Pair]:
+def list_independent(w: StepWindow, rows: range) -> list[Pair]:
     """Return linearly independent averages (1) of size 1, restricted to some rows."""
     cases = [[pair[side][i] for pair in w.averages] for side in (0, 1) for i in rows]
     dependent = {next(iter(relation)) for relation in find_relations(cases, len(w.averages))}
@@ -233,7 +233,7 @@ class Inequalities:
                     self._add_draw(w, k, draw)
 
     def _add(
-        self, w: Window, name: str, term: Sum, *, signed: bool = False, charge: str = ""
+        self, w: StepWindow, name: str, term: Sum, *, signed: bool = False, charge: str = ""
     ) -> None:
         if term.products or term.values:
             self.shapes[name] = ()
@@ -242,12 +242,12 @@ class Inequalities:
             if charge:
                 self.charges[w.t][charge][name] = Fraction(1)
 
-    def _add_matrix(self, w: Window, term: Bilinear) -> None:
+    def _add_matrix(self, w: StepWindow, term: Bilinear) -> None:
         if term.left and term.right:
             self.shapes[term.name] = (len(term.left), len(term.right))
             self.matrices[w.t].append(term)
 
-    def _add_decrease(self, w: Window) -> None:
+    def _add_decrease(self, w: StepWindow) -> None:
         """Add E V(next) - V + error of (8)."""
         c = w.points[0]
         if w.t:
@@ -264,7 +264,13 @@ class Inequalities:
             self._add(w, "start", -1 * square(w.c), charge="|x0|^2 / K")
 
     def _add_lyapunov(
-        self, w: Window, t: int, factor: Fraction, arguments: list[Row], c: Point, held: list[Point]
+        self,
+        w: StepWindow,
+        t: int,
+        factor: Fraction,
+        arguments: list[Row],
+        c: Point,
+        held: list[Point],
     ) -> None:
         """Add a multiple of the V of step t in (7), without its last term."""
         setting = self.setting
@@ -280,7 +286,7 @@ class Inequalities:
             self._add(w, f"from {t} {k}", factor * gap(w, a, c))
             self._add(w, f"to {t} {k}", factor * gap(w, c, a))
 
-    def _add_functions(self, w: Window) -> None:
+    def _add_functions(self, w: StepWindow) -> None:
         """Add the constraints (4) and (6)."""
         for (i, a), (j, e) in permutations(enumerate(w.points), 2):
             self._add(w, f"pair {w.t} {i} {j}", gap(w, a, e))
@@ -288,7 +294,7 @@ class Inequalities:
             if self.setting.is_convex or (w.t < self.setting.first and not any(a.y[1:])):
                 self._add(w, f"height {w.t} {i}", height(w, a))
 
-    def _add_averages(self, w: Window) -> None:
+    def _add_averages(self, w: StepWindow) -> None:
         """Add the constraints (9)."""
         for g, rows in enumerate(self.setting.groups):
             pairs = list_independent(w, rows)
@@ -303,7 +309,7 @@ class Inequalities:
                 term = Sum((1, pairs[j][0], pairs[k][1]), (-1, pairs[k][0], pairs[j][1]))
                 self._add(w, f"S {w.t} {g} {j} {k}", term, signed=True)
 
-    def _add_compressors(self, w: Window) -> None:
+    def _add_compressors(self, w: StepWindow) -> None:
         """Add the constraints (10), and the first of (12)."""
         setting = self.setting
         for k, (operator, z, e, draw) in enumerate(w.errors):
@@ -319,7 +325,7 @@ class Inequalities:
                 term = square(setting.take_mean(e)) - Fraction(1, setting.ranks) * square(e)
                 self._add(w, f"independent {w.t} {k}", scale * term, signed=True)
 
-    def _add_heterogeneity(self, w: Window) -> None:
+    def _add_heterogeneity(self, w: StepWindow) -> None:
         """Add the heterogeneity of (8): in V before init, and in the period if V keeps b."""
         setting = self.setting
         if not any(
@@ -335,7 +341,7 @@ class Inequalities:
                 if not any(a.y[1:]):
                     self._add(w, f"D {w.t} {i}", -1 * heterogeneity(w, a), charge="zeta^2")
 
-    def _add_draw(self, w: Window, k: int, draw: Error) -> None:
+    def _add_draw(self, w: StepWindow, k: int, draw: Error) -> None:
         """Add the constraints (11) of an error with mean 0, and for noise the term T of (8)."""
         for b, block in enumerate(self.setting.blocks):
             unknowns = self.list_unknowns(w, b)
@@ -353,7 +359,7 @@ class Inequalities:
                     block.share or Fraction(1)
                 )
 
-    def list_unknowns(self, w: Window, block: int) -> list[int]:
+    def list_unknowns(self, w: StepWindow, block: int) -> list[int]:
         """Return the unknowns of a block that occur in (8)."""
         own = self.setting.blocks[block].rows
         rows = [

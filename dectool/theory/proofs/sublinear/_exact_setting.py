@@ -25,7 +25,7 @@ from dectool.theory.proofs._exact_recursion import (
 )
 
 
-class Block(NamedTuple):
+class Subspaces(NamedTuple):
     """Subspaces of the ranks on which W has the same description (1).
 
     Attributes:
@@ -68,7 +68,7 @@ class Setting:
         require(self.ranks is None or (type(self.ranks) is int and self.ranks > 0), "no ranks")
         self.compressors: Data = self.assumed["compressors"]
         self.sectors = read_sectors(self.compressors)
-        self.blocks = [Block(range(1), [[[1]]], Fraction(0), None)]
+        self.blocks = [Subspaces(range(1), [[[1]]], Fraction(0), None)]
         W = self.assumed["W"]
         self.groups = self._read_bands(W) if "bands" in W else self._read_blocks(W)
         self.width = self.blocks[-1].rows.stop
@@ -113,7 +113,7 @@ class Setting:
             require(type(data["count"]) is int and data["count"] > 0, "a block has no valid count")
             share = Fraction(data["count"], self.ranks)
         start = self.blocks[-1].rows.stop
-        self.blocks.append(Block(range(start, start + size), centers, radius, share))
+        self.blocks.append(Subspaces(range(start, start + size), centers, radius, share))
 
     def _check_sizes(self) -> None:
         if self.ranks is None:

@@ -105,7 +105,7 @@ def measure(rows: Iterable[Row]) -> Fraction:
     return max((abs(value) for row in rows for value in row.values()), default=Fraction(1))
 
 
-class Window:
+class StepWindow:
     """Step t, for all arguments of V that satisfy some linear relations.
 
     Attributes:
@@ -271,7 +271,7 @@ class Window:
         return Ending(chance, stack(vectors), moved, output, kept)
 
 
-def list_windows(setting: Setting, references: list[Reference]) -> list[Window]:
+def list_windows(setting: Setting, references: list[Reference]) -> list[StepWindow]:
     """Return the steps on the smallest subspaces that hold the start, and that each step keeps.
 
     This finds all conserved quantities, such as the mean of the trackers minus the gradients.
@@ -282,12 +282,12 @@ def list_windows(setting: Setting, references: list[Reference]) -> list[Window]:
     unknown = {*range(width), *range(width + 1, 2 * width if setting.is_convex else 0)}
     unknown |= {2 * width} if "c" in references[0].keeps else set()
     relations = {0: [{i: Fraction(1)} for i in range(size) if i not in unknown]}
-    windows: dict[int, Window] = {}
+    windows: dict[int, StepWindow] = {}
     pending = [0]
     while pending:
         t = pending.pop()
         then = setting.then[t]
-        windows[t] = Window(setting, references, t, relations[t])
+        windows[t] = StepWindow(setting, references, t, relations[t])
         cases = [ending.arguments for ending in windows[t].endings]
         cases += [windows[then].before] if then in windows else []
         found = find_relations(cases, len(cases[0]))

@@ -9,7 +9,7 @@ from contextlib import suppress
 import numpy as np
 from numpy.typing import ArrayLike
 
-from dectool._solve.pilot._unnoticed import hide_effects
+from dectool._solve.pilot._silenced_run import hide_effects
 from dectool.errors import ArgumentError, UnsupportedOperation
 from dectool.problems import Problem
 from dectool.theory._linearize import local_gradients, noise_of

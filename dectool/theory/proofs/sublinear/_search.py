@@ -39,7 +39,7 @@ from dectool.theory.proofs.sublinear._describe import choose_mixing, list_classe
 from dectool.theory.proofs.sublinear._exact_inequalities import IN_EVERY_STEP, Inequalities
 from dectool.theory.proofs.sublinear._exact_setting import Setting
 from dectool.theory.proofs.sublinear._exact_theorem import compute_constants
-from dectool.theory.proofs.sublinear._exact_window import Window, measure
+from dectool.theory.proofs.sublinear._exact_window import StepWindow, measure
 from dectool.theory.proofs.sublinear._reference import find_reference
 from dectool.theory.proofs.sublinear._theorem import Theorem
 
@@ -266,7 +266,7 @@ class _Floats:
         self.lr = lr
         self._guesses = {term: lr ** _MAIN_TERMS.get(term, _OTHER_TERMS)[0] for term in self._terms}
 
-    def _convert_block(self, w: Window, b: int) -> list[Product]:
+    def _convert_block(self, w: StepWindow, b: int) -> list[Product]:
         places = {j: place for place, j in enumerate(self._exact.list_unknowns(w, b))}
 
         def to_dense(rows: Any) -> Floats:
@@ -288,7 +288,7 @@ class _Floats:
                 products.append(Product(weights * to_dense(left), (name,), to_dense(right)))
         return products if places else []
 
-    def _convert_values(self, w: Window) -> None:
+    def _convert_values(self, w: StepWindow) -> None:
         """Require a negative coefficient of delta and of each psi."""
         one = np.ones((1, 1))
         by_value = defaultdict(list)
