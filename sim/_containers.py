@@ -37,24 +37,24 @@ def is_flat(container: Any) -> bool:
 
 def list_mutable(container: Any) -> list[Any]:
     """Return the mutable ones among a container and all containers in it."""
-    found = {}
+    seen = {}
     parts = [container]
     while parts:
-        if id(part := parts.pop()) not in found:
-            found[id(part)] = part
+        if id(part := parts.pop()) not in seen:
+            seen[id(part)] = part
             parts += () if is_flat(part) else filter(is_container, items_of(part))
-    return [part for part in found.values() if isinstance(part, MUTABLE)]
+    return [part for part in seen.values() if isinstance(part, MUTABLE)]
 
 
 def attributes_of(value: Any) -> dict[str, Any]:
     """Return the instance attributes of an object, including slots."""
-    found = dict(getattr(value, "__dict__", ()))
+    attributes = dict(getattr(value, "__dict__", ()))
     for base in type(value).__mro__:
         if "__slots__" in vars(base):
             for name, slot in vars(base).items():
                 if isinstance(slot, MemberDescriptorType) and hasattr(value, name):
-                    found[name] = slot.__get__(value)
-    return found
+                    attributes[name] = slot.__get__(value)
+    return attributes
 
 
 def rebuild(value: Any, copied: Callable[[Any], Any], memo: dict[int, Any], key: int) -> Any:

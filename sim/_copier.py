@@ -18,7 +18,7 @@ from dectool.sim._reachable import GENERATORS, MISSING, RankVariable, Search, is
 from dectool.sim._shared_data import SharedData, is_data
 
 if TYPE_CHECKING:
-    from dectool.sim._isolation import Own
+    from dectool.sim._isolation import RankCopies
 
 
 class Copier:
@@ -29,7 +29,7 @@ class Copier:
     """
 
     def __init__(self, search: Search, size: int) -> None:
-        self._found = search
+        self._search = search
         self._size = size
         self.originals: dict[int, Original] = {}
 
@@ -37,43 +37,47 @@ class Copier:
     def _data(self) -> SharedData:
         values = [
             value
-            for value in self._found.alive
-            if is_data(value) and self._found.owned.get(id(value))
+            for value in self._search.alive
+            if is_data(value) and self._search.owned.get(id(value))
         ]
-        return SharedData([*values, *self._found.list_contents()], self._found.overlaps, self._size)
+        return SharedData(
+            [*values, *self._search.list_contents()], self._search.overlaps, self._size
+        )
 
     def copy_variable(
-        self, variable: RankVariable | None, value: Any, memo: dict[int, Any], own: Own
+        self, variable: RankVariable | None, value: Any, memo: dict[int, Any], copies: RankCopies
     ) -> Any:
         """Return a rank's value of a variable; n copies of n shards would be n² objects."""
-        if self._found.owned.get(id(value)) and self._found.may_be_lazy(variable, value):
-            own.is_lazy = True
-            return LazyCopy(value, partial(self.copy, memo=memo, own=own), memo)
-        return self.copy(value, memo, own)
+        if self._search.owned.get(id(value)) and self._search.may_be_lazy(variable, value):
+            copies.is_lazy = True
+            return LazyCopy(value, partial(self.copy, memo=memo, copies=copies), memo)
+        return self.copy(value, memo, copies)
 
-    def copy(self, value: Any, memo: dict[int, Any], own: Own) -> Any:
+    def copy(self, value: Any, memo: dict[int, Any], copies: RankCopies) -> Any:
         """Return a rank's copy of a value, or the value itself if ranks may share it."""
         key = id(value)
-        if not self._found.owned.get(key, False):
+        if not self._search.owned.get(key, False):
             return value
         if key not in memo:
-            made = self._make_copy(value, memo, own)
+            made = self._make_copy(value, memo, copies)
             memo[key] = made
         return memo[key]
 
-    def _make_copy(self, value: Any, memo: dict[int, Any], own: Own) -> Any:
+    def _make_copy(self, value: Any, memo: dict[int, Any], copies: RankCopies) -> Any:
         def copied(part: Any) -> Any:
-            return self.copy(part, memo, own)
+            return self.copy(part, memo, copies)
 
         if is_data(value):
-            return self._data.copy(value, own.rank, memo)
+            return self._data.copy(value, copies.rank, memo)
         if is_container(value) and isinstance(value, MUTABLE):
             if id(value) not in self.originals:
-                self.originals[id(value)] = Original(value, is_plain=id(value) in self._found.plain)
-            own.collected.append(Collected(self.originals[id(value)], copied, memo))
+                self.originals[id(value)] = Original(
+                    value, is_plain=id(value) in self._search.plain
+                )
+            copies.collected.append(Collected(self.originals[id(value)], copied, memo))
             return memo[id(value)]
         if isinstance(value, FunctionType):
-            return self._function(value, memo, own)
+            return self._function(value, memo, copies)
         if isinstance(value, MethodType):
             return MethodType(copied(value.__func__), copied(value.__self__))
         if isinstance(value, partial):
@@ -84,12 +88,12 @@ class Copier:
             return getattr(PYTHON, value.__name__)
         if not is_model(value) and not isinstance(value, (np.ndarray, *GENERATORS)):
             return rebuild(value, copied, memo, id(value))
-        return self._deeply(value, memo, own)
+        return self._deeply(value, memo, copies)
 
-    def _deeply(self, value: Any, memo: dict[int, Any], own: Own) -> Any:
-        for data in self._found.contents.get(id(value), ()):
+    def _deeply(self, value: Any, memo: dict[int, Any], copies: RankCopies) -> Any:
+        for data in self._search.contents.get(id(value), ()):
             if id(data) not in memo:
-                memo[id(data)] = self._data.copy(data, own.rank, memo)
+                memo[id(data)] = self._data.copy(data, copies.rank, memo)
         try:
             return copy.deepcopy(value, memo)
         except Exception as error:
@@ -98,10 +102,12 @@ class Copier:
                 f"{type(error).__name__}: {error}; create it inside the program"
             ) from error
 
-    def _function(self, function: FunctionType, memo: dict[int, Any], own: Own) -> FunctionType:
+    def _function(
+        self, function: FunctionType, memo: dict[int, Any], copies: RankCopies
+    ) -> FunctionType:
         cells = []
         for cell in function.__closure__ or ():
-            if self._found.owned[id(cell)] and id(cell) not in memo:
+            if self._search.owned[id(cell)] and id(cell) not in memo:
                 memo[id(cell)] = CellType()
             cells.append(memo.get(id(cell), cell))
         made = FunctionType(
@@ -113,10 +119,10 @@ class Copier:
         made.__qualname__ = function.__qualname__
         made.__annotations__ = read_annotations(function)
         if function.__defaults__ is not None:
-            made.__defaults__ = tuple(self.copy(x, memo, own) for x in function.__defaults__)
+            made.__defaults__ = tuple(self.copy(x, memo, copies) for x in function.__defaults__)
         if function.__kwdefaults__ is not None:
             words = function.__kwdefaults__.items()
-            made.__kwdefaults__ = {name: self.copy(x, memo, own) for name, x in words}
+            made.__kwdefaults__ = {name: self.copy(x, memo, copies) for name, x in words}
         names = function.__code__.co_freevars
         for name, cell, mine in zip(names, function.__closure__ or (), cells, strict=True):
             if (
@@ -125,5 +131,5 @@ class Copier:
                 and read_content(cell) is not MISSING
             ):
                 variable = RankVariable(cell, name)
-                mine.cell_contents = self.copy_variable(variable, cell.cell_contents, memo, own)
+                mine.cell_contents = self.copy_variable(variable, cell.cell_contents, memo, copies)
         return made

@@ -86,7 +86,7 @@ class Original:
         self.written: dict[Any, dict[int, Any]] = {}
 
     def has_changed(self) -> bool:
-        """Return whether the container has lost an item; ``None`` only marks a free place."""
+        """Return whether the container has lost an item; ``None`` only marks a free slot."""
         if isinstance(self.first, set):
             return not self.first <= self.theirs
         return any(old is not None for old in _subtract(self.first, self.theirs).values())

@@ -181,10 +181,10 @@ class Search:
             self._roots.append((variable, value))
         return self._find(value)
 
-    def _find_place(self, holder: Any, name: str, value: Any) -> None:
-        place = RankVariable(holder, name)
-        if self._find_variable(place, value):
-            self.places[id(holder), name] = place
+    def _find_rank_variable(self, holder: Any, name: str, value: Any) -> None:
+        variable = RankVariable(holder, name)
+        if self._find_variable(variable, value):
+            self.places[id(holder), name] = variable
 
     def _find(self, value: Any) -> bool:
         """Return whether each rank needs its own copy of a value."""
@@ -198,8 +198,8 @@ class Search:
         return self.owned[key]
 
     def _find_any(self, values: Iterable[Any]) -> bool:
-        found = [self._find(value) for value in values]  # all: each may lead to names
-        return any(found)
+        results = [self._find(value) for value in values]  # all: each may lead to names
+        return any(results)
 
     def _is_owned(self, value: Any) -> bool:
         kind = type(value)
@@ -283,7 +283,7 @@ class Search:
                 if isinstance(function, FunctionType):
                     self._read_method(function)
                 elif not name.startswith("__"):
-                    self._find_place(base, name, value)
+                    self._find_rank_variable(base, name, value)
 
     def _read_method(self, method: FunctionType) -> None:
         """Search a method. It is not copied, so the containers in its closure are swapped."""
@@ -293,7 +293,7 @@ class Search:
                 method.__code__.co_freevars, method.__closure__ or (), strict=True
             ):
                 if is_container(read_content(cell)):
-                    self._find_place(cell, name, read_content(cell))
+                    self._find_rank_variable(cell, name, read_content(cell))
 
     def _read_code(self, code: CodeType, names: dict[str, Any]) -> None:
         """Search the globals that code refers to, and note those that it assigns."""
@@ -313,7 +313,7 @@ class Search:
             if isinstance(value, ModuleType):
                 self._read_module(value, used)
             elif value is not MISSING:
-                self._find_place(names, name, value)
+                self._find_rank_variable(names, name, value)
         for step in list_instructions(code):
             if step.opname == "IMPORT_NAME":
                 self._read_module(sys.modules.get(step.argval), used)
@@ -327,7 +327,7 @@ class Search:
                 if isinstance(inside.get(name), ModuleType):
                     self._read_module(inside[name], [other for other in used if other != name])
                 elif name in inside:
-                    self._find_place(inside, name, inside[name])
+                    self._find_rank_variable(inside, name, inside[name])
 
     def list_contents(self) -> list[Any]:
         """Return the arrays and tensors in the objects that are copied with deepcopy."""

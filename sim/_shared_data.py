@@ -46,7 +46,7 @@ class SharedData:
 
     Args:
         values: The arrays and tensors.
-        overlaps: By id, the places of those that share memory.
+        overlaps: By id, the blocks and views of those that share memory.
         ranks: Number of ranks.
     """
 

@@ -11,7 +11,7 @@ import simpy
 
 from dectool.communicator import Channel, Observation
 from dectool.sim._global_rng import RNGState
-from dectool.sim._isolation import Own
+from dectool.sim._isolation import RankCopies
 
 if TYPE_CHECKING:
     from dectool.sim._device import SimDevice
@@ -21,12 +21,12 @@ type _Greenlet = greenlet.greenlet  # in Task, a field hides the module
 
 @dataclass(eq=False, repr=False, slots=True)
 class RankState:
-    """State that the tasks of one rank share: ports, counters, random generators and own data."""
+    """State that the tasks of one rank share: ports, counters, random generators and local data."""
 
     rank: int
     rng_state: RNGState | None = None
     device: SimDevice | None = None
-    own: Own | None = None
+    own: RankCopies | None = None
     send_port: float = 0.0
     receive_port: float = 0.0
     messages: int = 0

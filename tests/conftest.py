@@ -140,7 +140,7 @@ def no_user_modules(monkeypatch: pytest.MonkeyPatch) -> None:
 
     A worker has imported about a hundred of them, and the search takes most of such a job's time.
     """
-    monkeypatch.setattr("dectool._user_code._modules._own_modules", lambda among=None: iter(()))
+    monkeypatch.setattr("dectool._user_code._modules._user_modules", lambda among=None: iter(()))
 
 
 @pytest.fixture

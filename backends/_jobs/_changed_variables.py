@@ -31,7 +31,7 @@ from dectool._user_code._files import WRITES
 from dectool._user_code._lru_cache import Entry, list_entries
 from dectool._user_code._mutable_parts import find_fields
 from dectool._user_code._variables import Changes, Variables, digest_roots, import_modules
-from dectool._user_code.hashing._digest import Digest, Place
+from dectool._user_code.hashing._digest import Digest, Location
 from dectool._user_code.hashing._fingerprint import is_generator
 from dectool._user_code.hashing._imports import compile_source
 from dectool._utils._installed import is_installed
@@ -40,7 +40,7 @@ from dectool.backends._jobs._pickling import find_function, goes_by_value, pack_
 from dectool.errors import ArgumentError, ArgumentTypeError
 
 Call = Callable[[], Any]
-Hashes = dict[Place, str]
+Hashes = dict[Location, str]
 
 _OF_A_RANK = re.compile("rank|procid|comm_world", re.IGNORECASE)
 
@@ -73,16 +73,16 @@ class Imports:
         stages = [(read_environment(), set[str]())]
         self._process = _Process(os.getpid(), os.getcwd(), dict(os.environ), stages)
         self._ranks: list[Hashes] = []
-        self._asked: list[set[Place]] = []
-        self._roots: set[Place] = set()
+        self._asked: list[set[Location]] = []
+        self._roots: set[Location] = set()
         # The records that are compared field by field, each with the reason.
-        self._opened: dict[Place, Exception] = {}
+        self._opened: dict[Location, Exception] = {}
         # What the latest job has sent that cached results may depend on.
         self._sent: Hashes | None = {}
         self._version = 0
         self._recomputed: dict[tuple[bytes, str], list[str]] = {}
         self._references: tuple[Hashes, Hashes] = {}, {}
-        self._imported: tuple[set[Place], set[Place]] = set(), set()
+        self._imported: tuple[set[Location], set[Location]] = set(), set()
         self._files: set[str] = set()
 
     def find_changes(
@@ -102,7 +102,7 @@ class Imports:
         """
         opened = set(self._opened)
         variables = Variables(job, everywhere=size > 0, opened=opened)
-        script = {place: digest.text for place, digest in variables.digests.items()}
+        script = {location: digest.text for location, digest in variables.digests.items()}
         environment = read_environment()
         new = {root[0] for root in variables.roots} - {root[0] for root in self._roots}
         if new or environment != self._process.stages[-1][0]:
@@ -115,59 +115,67 @@ class Imports:
         else:
             ranks = self._ask_ranks(variables, call_on_ranks, size)
         differing = _list_differences(script, ranks, variables.roots)
-        own = {place for place in differing if len({rank.get(place) for rank in ranks}) > 1}
+        per_rank = {
+            location for location in differing if len({rank.get(location) for rank in ranks}) > 1
+        }
         # These need no reference; a container may have been filled by the import itself.
-        edited = (variables.edited & differing) - own
-        changed = {place for place in edited if not variables.digests[place].mutable}
+        edited = (variables.edited & differing) - per_rank
+        changed = {location for location in edited if not variables.digests[location].mutable}
         # The script is like rank 0 if the module takes 0 for a missing rank.
-        unlike_first = {place for place in differing if script.get(place) != ranks[0].get(place)}
+        unlike_first = {
+            location for location in differing if script.get(location) != ranks[0].get(location)
+        }
         doubtful = unlike_first - changed
         reference = self._find_reference(0, doubtful, variables)
-        unchanged = {place for place in doubtful if script.get(place) == reference.get(place)}
-        if call_on_ranks and unchanged - own and self._have_other_files(call_on_ranks):
-            changed |= unchanged - own
+        unchanged = {
+            location for location in doubtful if script.get(location) == reference.get(location)
+        }
+        if call_on_ranks and unchanged - per_rank and self._have_other_files(call_on_ranks):
+            changed |= unchanged - per_rank
         changed |= doubtful - unchanged
-        changed -= self._list_staying(variables, changed, own)
+        changed -= self._list_staying(variables, changed, per_rank)
         if opened != self._opened.keys():
             return self.find_changes(job, call_on_ranks, size)
-        changes = variables.select(changed, own=differing - changed)
-        sent = {place: script.get(place, "") for place in changed}
+        changes = variables.select(changed, per_rank=differing - changed)
+        sent = {location: script.get(location, "") for location in changed}
         if variables.names & {"environ", "getenv"}:
             first = self._process.stages[0][0]
             names = {name for name, _ in environment.items() ^ first.items()}
             sent |= {(name,): repr(environment.get(name)) for name in names}
         self._version += sent != self._sent
         self._sent = sent
-        caches = self._list_caches(variables, changes, own) if self._with_caches else []
+        caches = self._list_caches(variables, changes, per_rank) if self._with_caches else []
         if any(entries for _, entries in caches):
             self._sent = None  # they must not outlast this job
         return changes._replace(caches=caches, version=self._version)
 
     def _list_caches(
-        self, variables: Variables, changes: Changes, own: set[Place]
+        self, variables: Variables, changes: Changes, per_rank: set[Location]
     ) -> list[tuple[Any, list[Entry]]]:
         """Return the cached functions of a job, each with its results if ranks would get others."""
-        places = {id(value): place for place, value in variables.values.items()}
+        locations = {id(value): location for location, value in variables.values.items()}
         # A function inside a variable that stays is the rank's own, and has no name there.
-        staying = (variables.digests[place] for place in variables.digests.keys() - changes.values)
+        staying = (
+            variables.digests[location] for location in variables.digests.keys() - changes.values
+        )
         hidden = {id(code) for digest in staying for code in digest.code}
         caches: dict[Any, list[Entry]] = {}
         filled = []
         for key, function in variables.code.items():
             if type(function) is not _lru_cache_wrapper:
                 continue
-            if key in places:
-                caches[places[key]] = []
+            if key in locations:
+                caches[locations[key]] = []
             elif key in hidden or not goes_by_value(function):
                 continue
             entries = [*list_entries(function)]
             if entries and not (digest := Digest(entries, variables.modules)).local:
-                filled.append((places.get(key, function), function, entries, digest.text))
+                filled.append((locations.get(key, function), function, entries, digest.text))
         calls = [(cached, [entry[:2] for entry in entries]) for cached, _, entries, _ in filled]
         texts = self._recompute(calls, changes._replace(caches=[*caches.items()])) if calls else []
         for (cached, function, entries, text), other in zip(filled, texts, strict=True):
             if text != other:
-                _check_cache(function, own)
+                _check_cache(function, per_rank)
                 caches[cached] = entries
         return [*caches.items()]
 
@@ -184,35 +192,40 @@ class Imports:
         return self._recomputed[key]
 
     def _list_staying(
-        self, variables: Variables, changed: set[Place], own: set[Place]
-    ) -> set[Place]:
-        """Return the places that differ from the reference, but stay each process's own.
+        self, variables: Variables, changed: set[Location], per_rank: set[Location]
+    ) -> set[Location]:
+        """Return the locations that differ from the reference, but stay local to each process.
 
-        ``own`` has the places that differ between the ranks. It raises as :meth:`find_changes`.
+        ``per_rank`` has the locations that differ between the ranks. It raises as
+        :meth:`find_changes`.
         """
         first = self._references[0]
         kept = variables.find_kept(changed)
         local = {
-            place
-            for place in changed & variables.values.keys()
-            if not variables.can_send(place, kept)
+            location
+            for location in changed & variables.values.keys()
+            if not variables.can_send(location, kept)
         }
-        names = {place for place in changed if _may_be_name(place, variables, first)}
-        generators = {place for place in changed if is_generator(variables.values.get(place))}
-        unclear = (changed & own) | local | names | generators
-        staying = {place for place in unclear if place[:2] not in variables.used}
-        staying |= generators & own
+        names = {location for location in changed if _may_be_name(location, variables, first)}
+        generators = {
+            location for location in changed if is_generator(variables.values.get(location))
+        }
+        unclear = (changed & per_rank) | local | names | generators
+        staying = {location for location in unclear if location[:2] not in variables.used}
+        staying |= generators & per_rank
         second = self._find_reference(1, unclear - staying, variables)
-        for place in sorted(unclear - staying):
-            is_random = second.get(place) != first.get(place)
-            is_handle = place in local and not variables.digests[place].has_arrays
-            if is_random and (is_handle or place in names | generators):
-                staying.add(place)
-            elif error := _find_refusal(place, variables, is_random, place in own, place in local):
-                if place in self._opened or find_fields(variables.values.get(place)) is None:
-                    raise self._opened.get(place, error)
+        for location in sorted(unclear - staying):
+            is_random = second.get(location) != first.get(location)
+            is_handle = location in local and not variables.digests[location].has_arrays
+            if is_random and (is_handle or location in names | generators):
+                staying.add(location)
+            elif error := _find_refusal(
+                location, variables, is_random, location in per_rank, location in local
+            ):
+                if location in self._opened or find_fields(variables.values.get(location)) is None:
+                    raise self._opened.get(location, error)
                 # Its fields may be compared and sent one by one.
-                self._opened[place] = error
+                self._opened[location] = error
                 self._imported = set(), set()
                 self._asked = [set() for _ in self._asked]
         return staying
@@ -232,10 +245,10 @@ class Imports:
         return self._ranks[:size]
 
     def _find_reference(
-        self, index: int, places: Collection[Place], variables: Variables
+        self, index: int, locations: Collection[Location], variables: Variables
     ) -> Hashes:
-        """Return the hashes of the first or the second new process, for at least some places."""
-        if {place[:2] for place in places} - self._imported[index]:
+        """Return the hashes of the first or the second new process, for at least some locations."""
+        if {location[:2] for location in locations} - self._imported[index]:
             # All modules are imported as on the ranks, since one may change another.
             roots = {root for root in self._roots if root[0] in variables.modules}
             call = partial(_import_as, self._process, roots, variables.modules, set(self._opened))
@@ -251,75 +264,79 @@ class Imports:
         return {*call_on_ranks(call)} != {call()}
 
 
-def _list_differences(script: Hashes, ranks: list[Hashes], roots: Container[Place]) -> set[Place]:
-    """Return the places that differ on a rank, without the parts of a replaced definition."""
-    places = set()
+def _list_differences(
+    script: Hashes, ranks: list[Hashes], roots: Container[Location]
+) -> set[Location]:
+    """Return the locations that differ on a rank, without the parts of a replaced definition."""
+    locations = set()
     for rank in ranks:
-        for place in script.keys() | rank.keys():
-            is_comparable = place[:1] in rank and place[:2] in roots
-            has_same_owner = len(place) == 2 or script.get(place[:-1]) == rank.get(place[:-1])
-            if is_comparable and has_same_owner and script.get(place) != rank.get(place):
-                places.add(place)
-    return places
+        for location in script.keys() | rank.keys():
+            is_comparable = location[:1] in rank and location[:2] in roots
+            has_same_owner = len(location) == 2 or script.get(location[:-1]) == rank.get(
+                location[:-1]
+            )
+            if is_comparable and has_same_owner and script.get(location) != rank.get(location):
+                locations.add(location)
+    return locations
 
 
-def _may_be_name(place: Place, variables: Variables, reference: Hashes) -> bool:
+def _may_be_name(location: Location, variables: Variables, reference: Hashes) -> bool:
     """Return whether a text may be one that each import makes up, such as a temporary path.
 
     Such texts have a fixed length. The user's code must not seem to assign to this one.
     """
-    if place not in variables.digests:
+    if location not in variables.digests:
         return False
-    length = variables.digests[place].text.partition(" ")[2]
-    if not length or length != reference.get(place, "").partition(" ")[2]:
+    length = variables.digests[location].text.partition(" ")[2]
+    if not length or length != reference.get(location, "").partition(" ")[2]:
         return False
     modules = [sys.modules[name] for name in ("__main__", *variables.modules)]
     files = {getattr(module, "__file__", None) or "" for module in modules}
     # The cells of a notebook are only in this cache.
     files |= {file for file in linecache.cache if not os.path.exists(file)}
-    name = re.escape(place[-1])
+    name = re.escape(location[-1])
     assignment = re.compile(rf"(\.{name}|\[.{name}.\])\s*[+/]?=[^=]|setattr\(")
     return not any(assignment.search("".join(linecache.getlines(file))) for file in files)
 
 
 def _find_refusal(
-    place: Place, variables: Variables, is_random: bool, is_own: bool, is_local: bool
+    location: Location, variables: Variables, is_random: bool, is_per_rank: bool, is_local: bool
 ) -> Exception | None:
     """Return the error to raise, unless every rank can take the script's value of a variable.
 
     It may differ in every import, differ between ranks, or have a part that cannot be sent.
     """
-    name = ".".join(place)
+    name = ".".join(location)
     # A time of day does not depend on the rank.
-    may_be_shard = is_own and type(variables.values.get(place)) is not float
-    file = Path(str(sys.modules[place[0]].__file__))
+    may_be_shard = is_per_rank and type(variables.values.get(location)) is not float
+    file = Path(str(sys.modules[location[0]].__file__))
     if is_random and (
         is_local or (may_be_shard and _reads_rank(compile_source(file.read_bytes())))
     ):
         reason = "cannot be sent" if is_local else "may also depend on the rank"
         return ArgumentError(
-            f"{name} is different each time that {place[0]} is imported, and {reason}; seed the "
+            f"{name} is different each time that {location[0]} is imported, and {reason}; seed the "
             "random numbers that it is drawn from, or create it inside the program"
         )
     if is_local:
-        kind = type(variables.digests[place].local[0]).__name__
+        kind = type(variables.digests[location].local[0]).__name__
         return ArgumentTypeError(
             f"{name} was changed, but cannot be sent to other processes: a {kind} in it belongs "
             "to this one, as memory maps, arrays on a GPU and unpicklable objects do; make this "
             "change inside the program"
         )
-    if is_own and not is_random:
+    if is_per_rank and not is_random:
         return ArgumentError(
             f"{name} was changed, but each rank computes its own value when it imports "
-            f"{place[0]}; make this change inside the program, or pass the value with args="
+            f"{location[0]}; make this change inside the program, or pass the value with args="
         )
     return None
 
 
-def _check_cache(function: Any, own: set[Place]) -> None:
+def _check_cache(function: Any, per_rank: set[Location]) -> None:
     """Raise if a function whose results would be sent seems to have others on each rank."""
     code = function.__wrapped__.__code__
-    if _reads_rank(code) or any(place[-1] in names_in(code) for place in own):
+    if _reads_rank(code) or any(location[-1] in names_in(code) for location in per_rank):
         raise ArgumentError(
             f"the cache of {function.__qualname__} holds a result that a new call does not give, "
             "and that may depend on the rank; call its cache_clear() before the run, and change "
@@ -337,7 +354,7 @@ def _reads_rank(code: CodeType) -> bool:
 
 
 def _import_as(
-    script: _Process, roots: set[Place], modules: Container[str], opened: set[Place]
+    script: _Process, roots: set[Location], modules: Container[str], opened: set[Location]
 ) -> tuple[Hashes, set[str]]:
     """Pose as the script; return the hashes of some roots, and the files that the import reads."""
     files = _pose_as(script, modules)

@@ -26,7 +26,7 @@ from dectool._user_code._deferred_imports import read_globals
 from dectool._user_code._lru_cache import Entry, add_entries
 from dectool._user_code._mutable_parts import replace_part
 from dectool._user_code._variables import Changes, import_modules, read_variable
-from dectool._user_code.hashing._digest import Place, locate, look_up
+from dectool._user_code.hashing._digest import Location, locate, look_up
 from dectool._user_code.hashing._hashing import is_users
 from dectool._utils._optional import require
 from dectool._utils._unpickling import Channel, create_unpickler, unpickle
@@ -92,10 +92,10 @@ def _unpack_parts(packed: bytes, channel: Channel) -> Iterator[Any]:
     if subclasses:
         _undo.callback(subclasses.clear)  # until then, it keeps them alive; their bases do not
         gc.collect()  # unpickling a class again leaves an empty one behind
-    for place in deleted:
-        _undo.enter_context(replace_part(read_variable(place[:-1]), place[-1]))
-    for place, value in values.items():
-        _undo.enter_context(replace_part(read_variable(place[:-1]), place[-1], value))
+    for location in deleted:
+        _undo.enter_context(replace_part(read_variable(location[:-1]), location[-1]))
+    for location, value in values.items():
+        _undo.enter_context(replace_part(read_variable(location[:-1]), location[-1], value))
     caches, version = load_with_names(unpickler)
     for function, entries in caches:
         _renew_cache(find_function(function), entries, version)
@@ -111,7 +111,7 @@ def _unpack_parts(packed: bytes, channel: Channel) -> Iterator[Any]:
 
 
 def find_function(cached: Any) -> Any:
-    """Return a function of ``Changes.caches``; ``None`` if only the script has its place."""
+    """Return a function of ``Changes.caches``; ``None`` if only the script has its location."""
     return look_up(cached) if type(cached) is tuple else cached
 
 
@@ -345,7 +345,7 @@ def _job_pickler_class() -> Any:
     class Pickler(pickler_class()):  # type: ignore[misc]
         """Refers to the receiver's own objects in ``kept``, and to the globals of ``modules``."""
 
-        kept: Mapping[int, Place]
+        kept: Mapping[int, Location]
         modules: Container[str]
 
         def reducer_override(self, value: Any) -> Any:
@@ -353,8 +353,8 @@ def _job_pickler_class() -> Any:
             if id(value) in self.kept:
                 return read_variable, (self.kept[id(value)],)
             is_function = isinstance(value, FunctionType | _lru_cache_wrapper)
-            is_own = is_function and value.__module__ in self.modules
-            if not is_own or locate(value, self.modules):
+            is_user_defined = is_function and value.__module__ in self.modules
+            if not is_user_defined or locate(value, self.modules):
                 return super().reducer_override(value)
             if not isinstance(value, FunctionType):
                 return _wrap_in_cache, (value.__wrapped__, value.cache_parameters())

@@ -15,7 +15,7 @@ def keep_views(base: Any) -> Any:
     """
 
     class Pickler(base):  # type: ignore[misc]
-        """Pickles a value that overlaps another as a place in their block."""
+        """Pickles a value that overlaps another as a view of their block."""
 
         _is_scanning = False
         _found: list[Any]

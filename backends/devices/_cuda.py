@@ -57,12 +57,12 @@ def extra() -> str:
     return "cuda12" if cuda.startswith("12") else "cuda13"
 
 
-def check_same_gpu(number: int, own: int) -> None:
+def check_same_gpu(number: int, current: int) -> None:
     """Raise ``ArgumentError`` if an array is not on this rank's GPU."""
-    if number != own:
+    if number != current:
         raise ArgumentError(
-            f"got an array on GPU {number}, but this rank uses GPU {own}; move it there, as in "
-            f"x.to('cuda:{own}')"
+            f"got an array on GPU {number}, but this rank uses GPU {current}; move it there, as in "
+            f"x.to('cuda:{current}')"
         )
 
 
@@ -107,8 +107,8 @@ class CudaDevice(Device):
 
     def _on_gpu(self) -> AbstractContextManager[None]:
         """Return a context in which this rank's GPU is the current one of this thread."""
-        own = self._gpu
-        return nullcontext() if self._cupy.cuda.runtime.getDevice() == own else _driver.use_gpu(own)
+        gpu = self._gpu
+        return nullcontext() if self._cupy.cuda.runtime.getDevice() == gpu else _driver.use_gpu(gpu)
 
     def listed(self) -> int | None:
         """Return the number of visible GPUs, if CUDA is initialized."""

@@ -67,13 +67,15 @@ def transports(rank: int, everyone: Sequence[tuple[int, DeviceInfo]]) -> dict[in
     for gpu in gpus:
         index_on_gpu.append(counted[gpu])
         counted[gpu] += 1
-    own_info = everyone[rank][1]
-    between_gpus = STAGED if own_info.nccl is None else NCCL
+    local_info = everyone[rank][1]
+    between_gpus = STAGED if local_info.nccl is None else NCCL
 
     def transport(other: int) -> str:
         if gpus[other] == gpus[rank]:  # MIG instances cannot access each other's memory
             return (
-                IPC if everyone[other][1].mig == own_info.mig and not own_info.by_torch else STAGED
+                IPC
+                if everyone[other][1].mig == local_info.mig and not local_info.by_torch
+                else STAGED
             )
         return between_gpus if index_on_gpu[other] == index_on_gpu[rank] else STAGED
 
@@ -164,11 +166,11 @@ class Links:
         info = identify(device)
         self.by_torch = info.by_torch
         # An all-gather of each rank's node, device and number of connections, between the hosts.
-        own_entry = ranks.node, info, session.watchdog.count_connections()
+        local_entry = ranks.node, info, session.watchdog.count_connections()
         for rank in others:
-            ranks.tell(own_entry, rank, _FIRST)
+            ranks.tell(local_entry, rank, _FIRST)
         entries = ranks.hear([ranks.listen(rank, _FIRST) for rank in others])
-        entries.insert(ranks.rank, own_entry)
+        entries.insert(ranks.rank, local_entry)
         everyone = [(node, theirs) for node, theirs, _ in entries]
         # A subgroup cannot tell whether other ranks use the remaining GPUs.
         if ranks.is_world:

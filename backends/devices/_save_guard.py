@@ -49,12 +49,12 @@ def guard_torch_save() -> None:
     @SAVED_FILES.replace(serialization, OPEN_ARCHIVE)
     @contextmanager
     def open_when_ready(file: Any) -> Iterator[Any]:
-        is_in_doubt = is_program() and isinstance(file, (str, os.PathLike)) and _has_failed()
+        may_fail = is_program() and isinstance(file, (str, os.PathLike)) and _has_failed()
         # Tensors on the host can still be saved, so the file is written if they all were.
         draft = io.BytesIO()
-        with open_writer(draft if is_in_doubt else file) as writer:
+        with open_writer(draft if may_fail else file) as writer:
             yield writer
-        if is_in_doubt:
+        if may_fail:
             Path(file).write_bytes(draft.getbuffer())
 
 

@@ -158,8 +158,8 @@ class _LauncherConnection(WorkerProcess, logging.Handler):
             if self.has_stopped():
                 raise StopRun
             return None
-        stops, earliest = unpickle(self._connection.recv_bytes(), "parent or child")
-        if stops:
+        should_stop, earliest = unpickle(self._connection.recv_bytes(), "parent or child")
+        if should_stop:
             raise StopRun
         return float(earliest)
 

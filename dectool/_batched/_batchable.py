@@ -67,7 +67,7 @@ def check_batchable(
         advise: Gets the reason instead, if the result is only in doubt.
 
     Raises:
-        NotVectorized: The reason, with its line. If it has a cure, the code may run in groups.
+        NotVectorized: The reason, with its line. If it has a fallback, the code may run in groups.
     """
     # It imports dectool.compression, which `import dectool` must not.
     from dectool._user_code._generators import USE_RNG, find_creators
@@ -94,7 +94,7 @@ def check_batchable(
         fix = "index an array with grad.step"
         doubts.append(NotVectorized("reads an iterator that a restart could not rewind", fix))
     if doubts:
-        worst = min(doubts, key=lambda doubt: bool(doubt.cure))
+        worst = min(doubts, key=lambda doubt: bool(doubt.fallback))
         if advise is None:
             raise worst
         advise(worst)
@@ -154,7 +154,7 @@ def _check_identity(operands: Operands, index: int) -> Iterator[NotVectorized]:
     what = f"tests identity with `is` {_describe_line(operands.code, operands.steps[index])}"
     # In groups, ranks with different bools divide at once.
     is_flag = bool in (type(left), type(right))
-    yield NotVectorized(what, "use ==, or `if flag:`", cure="groups" if is_flag else "")
+    yield NotVectorized(what, "use ==, or `if flag:`", fallback="groups" if is_flag else "")
 
 
 def _is_never_replaced(value: Any) -> bool:

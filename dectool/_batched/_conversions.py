@@ -38,16 +38,16 @@ _TYPE_OF = frozenset({"type", "__class__", "__annotations__", "fields"})
 class Conversions:
     """Creates the stand-ins for code that reaches some objects."""
 
-    def __init__(self, reached: list[Any]) -> None:
+    def __init__(self, reachable: list[Any]) -> None:
         # The code may compare a function that it holds as a value with its name, using `is`.
-        holders = [value for value in reached if type(value) is not FunctionType]
+        holders = [value for value in reachable if type(value) is not FunctionType]
         self._held = {
             id(value)
             for holder in holders
             for value in list_referents(holder)
             if value is not type(holder)
         }
-        if any(_TYPE_OF & list_names(value) for value in reached):  # as in `type(x) is float`
+        if any(_TYPE_OF & list_names(value) for value in reachable):  # as in `type(x) is float`
             self._held |= {id(float), id(int)}
 
     def adapt(self, value: Any) -> Any:

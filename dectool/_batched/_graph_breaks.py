@@ -7,9 +7,9 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Literal, final
 
-Cure = Literal["", "lookups", "conversions", "groups"]
+Fallback = Literal["", "lookups", "conversions", "groups"]
 
-STOPS: ContextVar[list[NotVectorized] | None] = ContextVar("stops", default=None)
+GRAPH_BREAKS: ContextVar[list[NotVectorized] | None] = ContextVar("stops", default=None)
 """Collects what the running algorithm has raised, in case it catches that."""
 
 TALLY: ContextVar[Tally | None] = ContextVar("tally", default=None)
@@ -25,22 +25,27 @@ class NotVectorized(BaseException):
     Args:
         what: What the code does.
         fix: How to avoid that, if there is a way.
-        cure: The option of a plan with which the code may get past this point.
+        fallback: The option of a plan with which the code may get past this point.
         keys: One value for each rank, if the ranks with equal values could go on together.
     """
 
     def __init__(
-        self, what: str, fix: str = "", *, cure: Cure = "", keys: Sequence[Any] | None = None
+        self,
+        what: str,
+        fix: str = "",
+        *,
+        fallback: Fallback = "",
+        keys: Sequence[Any] | None = None,
     ) -> None:
         super().__init__(what, fix)
-        self.cure: Cure = cure or ("" if keys is None else "groups")
+        self.fallback: Fallback = fallback or ("" if keys is None else "groups")
         self.keys = keys
         self.may_index = False
         self.may_need_rows = False  # whether a result that all ranks share may be the cause
         # The calls of the code, and the per-sample gradients of all ranks, that a retry repeats.
         self.calls = 0
         self.evaluations = 0
-        if (stops := STOPS.get()) is not None:
+        if (stops := GRAPH_BREAKS.get()) is not None:
             stops.append(self)
 
 

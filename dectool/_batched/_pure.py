@@ -179,7 +179,7 @@ def _may_be_reassigned(function: FunctionType) -> bool:
     members = [*function.__globals__.values()]
     classes = [member for member in members if issubclass(type(member), type)]
     members += [method for kind in classes for method in vars(kind).values()]
-    own = [member for member in members if type(member) is FunctionType]
-    codes = [member.__code__ for member in own if member.__globals__ is function.__globals__]
+    functions = [member for member in members if type(member) is FunctionType]
+    codes = [member.__code__ for member in functions if member.__globals__ is function.__globals__]
     parts = (part for code in codes for part in list_codes(code))
     return any(variables & names for part in parts for names in assigned_in(part))

@@ -1,4 +1,4 @@
-"""Arrays whose lengths differ between ranks, such as one row per neighbor, held in one array.
+"""Arrays whose lengths differ between ranks, such as one row per neighbor, stored in one array.
 
 Code that does not know :class:`Ragged` sees a sequence of views, and handles them rank by rank.
 """
@@ -40,7 +40,7 @@ class Lengths:
         each = self.counts
         starts = each.cumsum() - each
         ranks = {k: np.flatnonzero(each == k) for k in {*self.each}}
-        return [(own, starts[own, None] + np.arange(k)) for k, own in ranks.items()]
+        return [(members, starts[members, None] + np.arange(k)) for k, members in ranks.items()]
 
     @cached_property
     def extended(self) -> tuple[Lengths, Array]:
@@ -105,8 +105,8 @@ class Ragged:
 def reduce_by_length(rule: Callable[..., Any], operands: Sequence[Ragged]) -> Array | None:
     """Call a rule whose results have one shape, once for the ranks of each length."""
     result = None
-    for ranks, places in operands[0].lengths.groups:
-        part = rule(*[operand.flat.take(places, 0) for operand in operands])
+    for ranks, indices in operands[0].lengths.groups:
+        part = rule(*[operand.flat.take(indices, 0) for operand in operands])
         if part is None:
             return None
         if result is None:

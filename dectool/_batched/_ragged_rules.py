@@ -85,9 +85,9 @@ def _reduce_items(rule: Callable[..., Any], *operands: Ragged) -> Batched | None
     return None if result is None else Batched(result)
 
 
-def vstack(own: Any, rows: Ragged) -> Batched | None:
-    """Return ``np.vstack([own, rows])`` for a vector of each rank."""
-    first: Any = own._rows if type(own) is Batched else None
+def vstack(local: Any, rows: Ragged) -> Batched | None:
+    """Return ``np.vstack([local, rows])`` for a vector of each rank."""
+    first: Any = local._rows if type(local) is Batched else None
     is_vector = type(first) is np.ndarray and first.ndim == 2
     if is_vector and (first.shape[1:], first.dtype) == (rows.flat.shape[1:], rows.flat.dtype):
         return Batched(rows.prepend(first))

@@ -38,8 +38,10 @@ class Served:
         return map(self.source.__getitem__, self.rows.tolist())
 
 
-def take_rows(rows: Any, places: Ints) -> Any:
+def take_rows(rows: Any, indices: Ints) -> Any:
     """Return some of the rows of a batched value."""
     if type(rows) is Served:
-        return Served(rows.source, rows.rows[places])
-    return [*map(rows.__getitem__, places.tolist())] if type(rows) is list else rows.take(places, 0)
+        return Served(rows.source, rows.rows[indices])
+    return (
+        [*map(rows.__getitem__, indices.tolist())] if type(rows) is list else rows.take(indices, 0)
+    )

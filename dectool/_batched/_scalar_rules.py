@@ -78,18 +78,18 @@ def cast_scalars(function: Any, args: Sequence[Any]) -> list[Any] | None:
     arrays = [as_array(value) if type(value) is Batched else value for value in args]
     if function is operator.pow or not all(map(_is_real, arrays)):
         return None
-    places = [place for place, value in enumerate(args) if arrays[place] is not value]
-    numbers = [place for place in places if is_python_number(args[place])]
+    indices = [index for index, value in enumerate(args) if arrays[index] is not value]
+    numbers = [index for index in indices if is_python_number(args[index])]
     if not numbers or (len(args) == 1 and type(function) is np.ufunc):
-        return arrays if places else None
+        return arrays if indices else None
     is_numpys = type(function) is np.ufunc or function is np.where
     if function not in _CASTING or (not is_numpys and all(map(is_python_number, args))):
         return None
     dtype = np.result_type(*map(_read_first, args))
     if dtype.char not in "fd" and dtype != np.int64:  # a number may not fit into it
         return None
-    for place in numbers:
-        arrays[place] = Batched(arrays[place]._rows.astype(dtype, copy=False))
+    for index in numbers:
+        arrays[index] = Batched(arrays[index]._rows.astype(dtype, copy=False))
     return arrays
 
 
@@ -112,10 +112,10 @@ def look_up(table: Array, ranks: Any) -> Any:
         NotVectorized: A rank has no valid position.
     """
     check_all_ranks_run()
-    places = stacked(ranks)
-    are_integers = places.ndim == 1 and places.dtype.kind in "iu"
-    if not (are_integers and 0 <= places.min() <= places.max() < len(table)):
+    indices = stacked(ranks)
+    are_integers = indices.ndim == 1 and indices.dtype.kind in "iu"
+    if not (are_integers and 0 <= indices.min() <= indices.max() < len(table)):
         raise NotVectorized("passes a value that is no rank to the topology")
-    entries = table[places]
+    entries = table[indices]
     note_lookup(entries)
     return combine_numbers(entries)

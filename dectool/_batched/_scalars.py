@@ -1,4 +1,4 @@
-"""A Python number, or an array without axes, for each rank, held in one array.
+"""A Python number, or an array without axes, for each rank, stored in one array.
 
 Code that does not know :class:`Scalars` sees a sequence of them, and handles them rank by rank.
 """

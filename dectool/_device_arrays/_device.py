@@ -44,7 +44,8 @@ class ArrayDevice:
             a run that resumes it starts with them.
         notes: Further entries of ``history.about``; :meth:`History._describe_state` lists their
             names, so that no key depends on them.
-        declines_loops: Whether a batched step stops at an operation that it repeats for each rank.
+        declines_loops: Whether an operation that a batched step repeats for each rank is a graph
+            break.
     """
 
     def __init__(
@@ -211,8 +212,8 @@ class ArrayDevice:
             self._warn(Advice(f"{line}: {message}"))
 
 
-def _upload_bytes(place: torch.device, data: bytes, dtype: Any, shape: Any) -> torch.Tensor:
-    return copy_to_device(np.frombuffer(data, dtype).reshape(shape), place)
+def _upload_bytes(device: torch.device, data: bytes, dtype: Any, shape: Any) -> torch.Tensor:
+    return copy_to_device(np.frombuffer(data, dtype).reshape(shape), device)
 
 
 def _holds_device_array(value: Any) -> bool:

@@ -59,18 +59,25 @@ def compare_training(
     is_adaptive = seeds is None and equal is None and judging["target"] is None
     seeds = _SEEDS if seeds is None else seeds
     settings = {**given.settings, **given.common, "backend": given["backend"] or "sim"}
-    swept, steps, places = check_sweep(given["sweep"]), given["steps"], given.places
+    swept, steps, environments = check_sweep(given["sweep"]), given["steps"], given.places
     study = _study(
-        strategies, subject, swept, judging["metric"], given["control"], places, settings, steps
+        strategies,
+        subject,
+        swept,
+        judging["metric"],
+        given["control"],
+        environments,
+        settings,
+        steps,
     )
     study = _with_steps(study, steps, "steps" if is_adaptive else equal, swept)
     study = replace(
         study, seeds=check_seeds(seeds), execution=given.execution, is_adaptive=is_adaptive
     )
-    places = fit_networks(places, settings["n"])
+    environments = fit_networks(environments, settings["n"])
     if given["device"] is not None:
-        study, places = _on_device(given["device"], study, places, settings)
-    return _train(study, places, settings, judging, given.large, execute or type(study).run)
+        study, environments = _on_device(given["device"], study, environments, settings)
+    return _train(study, environments, settings, judging, given.large, execute or type(study).run)
 
 
 def _check_arguments(subject: Any, given: CompareArguments) -> None:
@@ -96,7 +103,7 @@ def _study(
     sweep: Sweep,
     metric: Any,
     control: bool,
-    places: Mapping[str, Mapping[str, Any]],
+    environments: Mapping[str, Mapping[str, Any]],
     settings: dict[str, Any],
     steps: int | None,
 ) -> Study:
@@ -119,10 +126,10 @@ def _study(
         from dectool.integrations.script.study._study import ScriptRunner
 
         given = {name: settings.pop(name) for name in _OF_SCRIPTS if name in settings}
-        trainer, found = ScriptRunner.of(checked_options(subject, **given)), Printed(metrics)
-        metrics = found.names
-        more = {"read": found.read, "find_timed_metric": found.find_timed}
-        more["describe"] = partial(trainer.describe, found)
+        trainer, printed = ScriptRunner.of(checked_options(subject, **given)), Printed(metrics)
+        metrics = printed.names
+        more = {"read": printed.read, "find_timed_metric": printed.find_timed}
+        more["describe"] = partial(trainer.describe, printed)
         more["lengthen"] = partial(lengthen, trainer.options.args)
         for name in (name for text in trainer.options.args for name in placeholders(text)):
             if name == "steps" and name not in sweep and steps is None:
@@ -134,7 +141,9 @@ def _study(
                     f"the arguments have {{{name}}}, but the sweep has {listing([*sweep])}; add "
                     f"it, as in --sweep {name}=1,2, or write {{{{{name}}}}} to pass the braces on"
                 )
-    graph, network = (next(iter(places[kind].values())) for kind in ("topologies", "networks"))
+    graph, network = (
+        next(iter(environments[kind].values())) for kind in ("topologies", "networks")
+    )
     network = checked_model("network", network, "NetworkModel")
     n = settings["n"] = count_ranks(
         settings.get("n"), {**settings, "topology": graph, "network": network}
@@ -151,20 +160,22 @@ def _study(
 
 
 def _on_device(
-    device: str, study: Study, places: dict[str, dict[str, Any]], settings: dict[str, Any]
+    device: str, study: Study, environments: dict[str, dict[str, Any]], settings: dict[str, Any]
 ) -> tuple[Study, dict[str, dict[str, Any]]]:
-    """Return the study of a script on a device, and its places with a GPU's default clock."""
+    """Return the study of a script on a device, and its environments with a GPU's default clock."""
     from dectool.integrations.script._real_gpu import select_device
 
     runner: Any = study.trainer
     options = runner.options
     computes = {}
-    for name, model in places["computes"].items():
-        own = {**settings, "compute": model}
-        options, own = select_device(device, options, settings["backend"], own)
-        computes[name if own["compute"] is model else own["compute"].name] = own["compute"]
+    for name, model in environments["computes"].items():
+        with_model = {**settings, "compute": model}
+        options, with_model = select_device(device, options, settings["backend"], with_model)
+        computes[name if with_model["compute"] is model else with_model["compute"].name] = (
+            with_model["compute"]
+        )
     study = replace(study, trainer=replace(runner, options=options))
-    return study, {**places, "computes": computes}
+    return study, {**environments, "computes": computes}
 
 
 def _with_steps(study: Study, steps: int | None, equal: str | None, sweep: Sweep) -> Study:
@@ -197,13 +208,13 @@ def _find_steps_option(args: Sequence[str]) -> str:
 
 def _train(
     study: Study,
-    places: Mapping[str, Mapping[str, Any]],
+    environments: Mapping[str, Mapping[str, Any]],
     settings: Mapping[str, Any],
     judging: Mapping[str, Any],
     large: Mapping[str, Any],
     execute: Callable[..., Comparison],
 ) -> Comparison:
-    """Train in all places, and note what their times rest on."""
+    """Train in all environments, and note what their times rest on."""
     from dectool._training.studies._assumptions import list_assumptions, list_premises
     from dectool._training.studies._study import RunEnvironment
     from dectool._training.studies._training_function import TrainingFunction
@@ -228,23 +239,25 @@ def _train(
         study.execution = replace(study.execution, processes=1)  # runs would slow each other down
     if not is_script:  # a script runs in a process of its own, which is no rank of a job
         study.execution = study.execution.join_job([settings["n"]], settings)
-    found, notes, links = [], [], {}
-    for rows in itertools.product(*(one.items() for one in places.values())):
+    run_environments, notes, links = [], [], {}
+    for rows in itertools.product(*(one.items() for one in environments.values())):
         (graph, network, compute), models = zip(*rows, strict=True)
-        own = dict(zip(("topology", "network", "compute"), models, strict=True))
-        names = graph, network if simulated or own["network"] else "real", compute
-        place = RunEnvironment(names, {**settings, **own})
-        if simulated and (model := checked_model("network", own["network"], "NetworkModel")):
+        by_kind = dict(zip(("topology", "network", "compute"), models, strict=True))
+        names = graph, network if simulated or by_kind["network"] else "real", compute
+        environment = RunEnvironment(names, {**settings, **by_kind})
+        if simulated and (model := checked_model("network", by_kind["network"], "NetworkModel")):
             is_flat = max(model.node_sizes or [1]) == 1
             links[names[1]] = [settings["n"], model.message_cost(1, settings["n"])[1], is_flat]
         if as_model is not None:
             from dectool.planning import _proxy_training
 
-            place, note = _proxy_training.as_model(as_model, batch, recipe, place, study)
+            environment, note = _proxy_training.as_model(
+                as_model, batch, recipe, environment, study
+            )
             notes.append(note)
-        found.append(place)
+        run_environments.append(environment)
         notes += list_assumptions(
-            place, simulated=simulated, is_script=is_script, large=as_model is not None
+            environment, simulated=simulated, is_script=is_script, large=as_model is not None
         )
     if is_script:
         notes.append(
@@ -257,8 +270,10 @@ def _train(
             )
     about = {"backend": backend, **judging, "links": links, "ranks": settings["n"]}
     if simulated:
-        about["rests_on"] = list_premises(found, is_script=is_script, large=as_model is not None)
-        about["without_network"] = [name for name in places["networks"] if name not in links]
+        about["rests_on"] = list_premises(
+            run_environments, is_script=is_script, large=as_model is not None
+        )
+        about["without_network"] = [name for name in environments["networks"] if name not in links]
     if as_model is not None:
         about["extrapolated"] = str(as_model) if isinstance(as_model, str) else "the large model"
     if study.steps is not None:
@@ -272,4 +287,4 @@ def _train(
             "as fit into that time."
         )
     about["assumptions"] = list(dict.fromkeys(notes))
-    return execute(study, found, about)
+    return execute(study, run_environments, about)

@@ -92,9 +92,11 @@ def _split(value: Any) -> tuple[Any, list[tuple[str, Any]]]:
         return None, [("", sorted(value, key=repr))]
     if isinstance(value, np.random.BitGenerator):  # its seed matters only for `spawn`
         return getattr(value.seed_seq, "n_children_spawned", 0), [("", value.state)]
-    own = getattr(value, "__dict__", {})
+    attributes = getattr(value, "__dict__", {})
     # Type arguments of a generic class are only annotations.
-    parts = [(f".{key}", item) for key, item in sorted(own.items()) if key != "__orig_class__"]
+    parts = [
+        (f".{key}", item) for key, item in sorted(attributes.items()) if key != "__orig_class__"
+    ]
     if (torch := sys.modules.get("torch")) and isinstance(value, torch.Tensor):
         data = value.detach().cpu().to_dense().resolve_conj().flatten().contiguous()
         digits = data.view(torch.uint8).numpy().tobytes() if data.numel() else b""
@@ -108,7 +110,11 @@ def _split(value: Any) -> tuple[Any, list[tuple[str, Any]]]:
     if isinstance(reduced, str):
         return reduced, []
     content = [[*part] if isinstance(part, Iterator) else part for part in reduced[1:]]
-    others = [part for part in content if not (own and type(part) is dict and [*part] == [*own])]
+    others = [
+        part
+        for part in content
+        if not (attributes and type(part) is dict and [*part] == [*attributes])
+    ]
     return None, parts + [("", part) for part in others]
 
 

@@ -1,4 +1,4 @@
-"""Makes all ranks see the same steps of a schedule whose own code draws random numbers."""
+"""Makes all ranks see the same steps of a schedule whose user-defined code draws random numbers."""
 
 from __future__ import annotations
 
@@ -51,9 +51,9 @@ def seed_schedule(schedule: Schedule, seed: int, *, is_copied: bool = True) -> S
     check_caches(schedule)
     given = schedule
     schedule = given._follow_study()
-    reached = find_reachable(schedule)
+    reachable = find_reachable(schedule)
     is_seeded = isinstance(schedule._make, _SeededSteps)
-    if is_seeded or not any(list_names(one) or _is_foreign(one) for one in reached):
+    if is_seeded or not any(list_names(one) or _is_foreign(one) for one in reachable):
         return schedule._freeze() if schedule._is_editable else schedule
     is_short = schedule.period is not None and schedule.period <= _CACHED
     if is_copied and is_short and schedule is given:
@@ -79,8 +79,8 @@ def name_random_schedules(schedule: Schedule) -> set[str]:
     parts = [schedule]
     names = set()
     if isinstance(schedule._make, _SeededSteps):
-        reached = find_reachable(schedule._make._make)
-        parts += [value._follow_study() for value in reached if type(value) is Schedule]
+        reachable = find_reachable(schedule._make._make)
+        parts += [value._follow_study() for value in reachable if type(value) is Schedule]
         if schedule._make.generators.unseeded:
             names.add(schedule.name)
     for part in parts:

@@ -129,10 +129,10 @@ def _list_dataset_files(source: Problem, *, with_read_once: bool) -> list[ReadFi
     """Return what a network has read of the datasets that it cannot load again."""
     if not isinstance(source, Network):
         return []
-    found = [reader.files for reader in source._list_readers()]
+    file_lists = [reader.files for reader in source._list_readers()]
     if with_read_once:
-        found.append(source._files)
-    return [files for files in found if files is not None]
+        file_lists.append(source._files)
+    return [files for files in file_lists if files is not None]
 
 
 def find_inputs(problem: Problem, *, with_read_once: bool = False) -> InputFiles:
@@ -155,9 +155,9 @@ def find_cached_inputs(code: Any, *, is_keyed: bool) -> InputFiles:
     blocks: list[ReadFiles] = []
     inputs = InputFiles(named=list_named_files(code))
     with suppress(Exception):  # a check must not fail the run
-        reached = _find_with_loaders(code)
-        inputs.digests |= find_function_inputs(reached)
-        for value in reached:
+        reachable = _find_with_loaders(code)
+        inputs.digests |= find_function_inputs(reachable)
+        for value in reachable:
             if issubclass(type(value), Problem | Schedule) and (files := get_cache_files(value)):
                 blocks.append(files)
             if issubclass(type(value), Problem):
@@ -202,11 +202,11 @@ def explain_hidden_reads(problem: Problem) -> str:
 def list_named_files(code: Any) -> set[str]:
     """Return the files whose paths some code has, if it may open them outside Python."""
     with suppress(Exception):  # a check must not fail the run
-        reached = _find_with_loaders(code)
-        if any(map(_name_native, reached)):
-            functions = filter(list_names, reached)
+        reachable = _find_with_loaders(code)
+        if any(map(_name_native, reachable)):
+            functions = filter(list_names, reachable)
             codes = [part for function in functions for part in list_codes(function.__code__)]
-            values = [*reached, *(constant for part in codes for constant in part.co_consts)]
+            values = [*reachable, *(constant for part in codes for constant in part.co_consts)]
             paths = [str(value) for value in values if issubclass(type(value), str | PurePath)]
             return {*filter(os.path.isfile, paths)}
     return set()
@@ -214,9 +214,9 @@ def list_named_files(code: Any) -> set[str]:
 
 def _find_with_loaders(code: Any) -> list[Any]:
     """Return what some code reaches, with the loaders and datasets of its problems."""
-    reached = find_reachable(code)
-    loaders = [_list_loaders(value) for value in reached if issubclass(type(value), Problem)]
-    return reached + find_reachable(loaders)
+    reachable = find_reachable(code)
+    loaders = [_list_loaders(value) for value in reachable if issubclass(type(value), Problem)]
+    return reachable + find_reachable(loaders)
 
 
 def _list_loaders(problem: Problem) -> list[Any]:
@@ -241,8 +241,8 @@ def list_probes(problem: Problem, reached_by: Any = None) -> list[Any]:
     probes = source._list_probes() if isinstance(source, Network) else []
     if reached_by is None or not probes:
         return probes
-    reached = {*map(id, find_reachable(reached_by))}
-    return [probe for probe in probes if id(probe.dataset) in reached]
+    reachable_ids = {*map(id, find_reachable(reached_by))}
+    return [probe for probe in probes if id(probe.dataset) in reachable_ids]
 
 
 def describe_changed_samples(probes: list[Any]) -> list[str]:

@@ -187,8 +187,8 @@ class SolveRequest:
         if backend is None:
             needs_events = self.algorithm.asynchronous or options.trace or options.faults
             backend = "sim" if needs_events else default_backend(options.network)
-        has_own_pace = self.duration is not None and not self.algorithm.waits
-        if backend == "stacked" and has_own_pace and not self.algorithm.asynchronous:
+        runs_unsynchronized = self.duration is not None and not self.algorithm.waits
+        if backend == "stacked" and runs_unsynchronized and not self.algorithm.asynchronous:
             backend = "sim"  # "stacked" cannot give its ranks different numbers of steps
         if backend == "stacked" and isinstance(self.algorithm, TorchAlgorithm):
             backend = "sim"

@@ -105,16 +105,16 @@ class Resumption:
         request = self._request
         if request.is_spread or request.keeps_states or not request.place.records_here:
             return None
-        judged = request.judged
-        X = judged.models(np.asarray(self.history.state["x"], np.float64))
+        evaluated = request.judged
+        X = evaluated.models(np.asarray(self.history.state["x"], np.float64))
         describe = partial(
             last.describe_other,
-            lambda: measure(judged.problem, X, optimum=False)["objective"],
+            lambda: measure(evaluated.problem, X, optimum=False)["objective"],
         )
         other = describe()
         # The stored objective has the ranks' masks, unless version 0.11 or earlier has written it.
         if other and (judge := create_judge(request.algorithm, request.problem)):
-            ranks = judged.models(request.problem.ranks).tolist()
+            ranks = evaluated.models(request.problem.ranks).tolist()
             with judged_model.set(judge.choose_last(self.history.state, ranks)):
                 return describe()
         return other
@@ -127,7 +127,7 @@ class Resumption:
                 if no step remains.
         """
         request = self._request
-        found = [*self._settings.values()]
+        differences = [*self._settings.values()]
         parts = [
             f"{name} ({where})" if _is_named(where) else name
             for name, where in self._parts.items()
@@ -135,38 +135,38 @@ class Resumption:
             if name not in self._settings and (name != "x0" or self._is_finished)
         ]
         if parts:
-            found.append(f"resume holds a run that differs in {listing(parts, len(parts))}")
+            differences.append(f"resume holds a run that differs in {listing(parts, len(parts))}")
         if self._objective:
-            found.append(self._objective)
+            differences.append(self._objective)
         # Other numbers alone may be the next stage of a step size.
-        is_advice = not (found or self._metrics)
+        is_advice = not (differences or self._metrics)
         if self._is_finished or request.resumes_own:
-            found += self._numbers.values()
+            differences += self._numbers.values()
         certain = request.identity.certain
         is_other = self._settings or self._objective or certain.intersection(DEFINING)
         is_ignored = self._is_finished and (certain or self._numbers)
-        refusal = "; ".join([*found, REMEDY]) if is_other or is_ignored else ""
+        refusal = "; ".join([*differences, REMEDY]) if is_other or is_ignored else ""
         if (tasks := request.place.tasks) is not None:  # only rank 0 knows all differences
             refusal = tasks.gather(refusal)[0]
         if refusal:
             raise ArgumentError(refusal)
-        if found and self._is_finished:
-            found.append(
+        if differences and self._is_finished:
+            differences.append(
                 "the result is that of the old run, so use another file to start a new one"
             )
-        elif found:
-            found.append(
+        elif differences:
+            differences.append(
                 "pass the same arguments to continue that run, or check=False to change them"
             )
         is_blanked = bool(get_keys(self._request.options.resume))
         values = "are NaN" if is_blanked else "may have another meaning"
-        found += [
+        differences += [
             f"the metric {name!r}, or code that it uses, has changed since the checkpoint, so its "
             f"earlier values {values}; omit resume= to record it from step 0"
             for name in self._metrics
         ]
-        if found:
-            text = "; ".join(found)
+        if differences:
+            text = "; ".join(differences)
             # A cell that is run again has the same line.
             warn(Advice(text) if is_advice else text, always=True)
 
@@ -209,29 +209,31 @@ def _compare_settings(history: History, about: Mapping[str, Any]) -> dict[str, s
     names = ["topology", "batch_size", "seed", "among", "channel", "clients"]
     if history._identity is not None:
         names.append("sampler")
-    found = {}
+    differences = {}
     for name in names:
         now = about.get(name)
         show = str if name == "channel" else repr
         if before.get(name, now) != now:
-            found[name] = f"resume has {name}={show(before[name])}, but this run has {show(now)}"
-    return found
+            differences[name] = (
+                f"resume has {name}={show(before[name])}, but this run has {show(now)}"
+            )
+    return differences
 
 
 def _compare_numbers(
     before: Mapping[str, Any], now: Mapping[str, Any], *, is_finished: bool
 ) -> dict[str, str]:
     """Return a message for each numeric hyperparameter that differs."""
-    found = {}
+    differences = {}
     for name, stored in before.items():
         given: Any = now.get(name)
         are_numbers = isinstance(stored, int | float) and isinstance(given, int | float)
         # A step size such as 1 / L may be rounded differently on another machine.
         if are_numbers and not math.isclose(given, stored, rel_tol=1e-9):
-            found[name] = (
+            differences[name] = (
                 f"resume holds a finished run with {name}={stored!r}, so no step is taken with "
                 f"{name}={given!r}"
                 if is_finished
                 else f"resume has {name}={stored!r}, but this run has {name}={given!r}"
             )
-    return found
+    return differences

@@ -243,8 +243,8 @@ class PreparedSolve:
         if request.options.check:
             split = conclusion.describe_split(request.schedule, least, request.algorithm.needs)
         changed = describe_changed_samples(list_probes(request.problem))
-        doubts = [*changed, *review_history(conclusion.history, request)]
-        for message in filter(None, dict.fromkeys([split, *conclusion.warnings, *doubts])):
+        warnings = [*changed, *review_history(conclusion.history, request)]
+        for message in filter(None, dict.fromkeys([split, *conclusion.warnings, *warnings])):
             warn(message)
         if request.options.record_every is None and request.duration is None:
             review_interval(request.algorithm, request.measured, conclusion.history)
@@ -370,11 +370,13 @@ class PreparedSolve:
             return
         settings = {name: self._about[name] for name in ("seed", "batch_size", "sampler")}
         settings["algorithm"] = request.algorithm.name, self._about["parameters"]
-        found = tasks.list_differences(settings, self._program, request.start, request.problem)
-        if found and request.options.check:
+        differences = tasks.list_differences(
+            settings, self._program, request.start, request.problem
+        )
+        if differences and request.options.check:
             raise ArgumentError(
                 f"the tasks have built different runs, which no history can describe or resume: "
-                f"{'. Also, '.join(found)}. Pass check=False if this is intended"
+                f"{'. Also, '.join(differences)}. Pass check=False if this is intended"
             )
         if not request.place.records_here:  # only rank 0 keeps the points of all ranks
             request.start = request.start[:0].copy()

@@ -85,7 +85,7 @@ def compare_algorithms(algorithms: Any, problem: Any, given: CompareArguments) -
     """Solve with every combination; see :func:`dectool.compare`."""
     refuse("training", {**given.judging, "control": given["control"] or None, **given.large})
     given.check_settings([field.name for field in dataclasses.fields(Options)])
-    places, settings, execution = given.places, dict(given.settings), given.execution
+    environments, settings, execution = given.places, dict(given.settings), given.execution
     if settings.pop("trace", False):
         raise ArgumentError("compare keeps no traces; pass trace=True to dectool.solve")
     if settings.pop("on_record", None) is not None:
@@ -112,7 +112,7 @@ def compare_algorithms(algorithms: Any, problem: Any, given: CompareArguments) -
     options |= settings
     # The options are part of the key of a stored run, so those that are not given are left out.
     options |= {name: value for name, value in given.if_given.items() if value is not None}
-    grid = places, seeds, check_sweep(given["sweep"])
+    grid = environments, seeds, check_sweep(given["sweep"])
     return _solve_all(algorithms, problem, *grid, given["tolerance"], options, execution)
 
 
@@ -190,17 +190,17 @@ def _solve_all(
     planned = []
     methods = _swept(algorithms, sweep, is_size=sizes != [None])
     grid = itertools.product(methods, *(choices.items() for choices in places.values()))
-    for ((name, algorithm, values), *place), seed in itertools.product(grid, seeds):
-        (graph, network, compute), models = zip(*place, strict=True)
+    for ((name, algorithm, values), *environment), seed in itertools.product(grid, seeds):
+        (graph, network, compute), models = zip(*environment, strict=True)
         swept = {key: format_swept(value) for key, value in values.items()}
         run = Run(name, graph, network, compute, seed, "", settings=swept)
         n = None if sizes == [None] else values["n"]
-        own = {**given(n, seed), "topology": graph_of(graph, problems[n, seed].size, seed)}
-        own |= {"network": models[1], "compute": models[2], "seed": seed}
+        run_options = {**given(n, seed), "topology": graph_of(graph, problems[n, seed].size, seed)}
+        run_options |= {"network": models[1], "compute": models[2], "seed": seed}
         if algorithm.asynchronous and not has_backend:
-            own["backend"] = "sim"
+            run_options["backend"] = "sim"
             check_device(options.get("device"), first, "sim", offload=offload)
-        planned.append((run, (algorithm, problems[n, seed]), own))
+        planned.append((run, (algorithm, problems[n, seed]), run_options))
     execution = execution.join_job({one.size for one in problems.values()}, options)
     sampler, files = execution.decide(partial(_find_checkpoints, planned, sampler, derived))
     stop = dict(options["stop"]) if isinstance(options["stop"], Mapping) else None
@@ -212,8 +212,8 @@ def _solve_all(
         key: hash_optima([instance, options.get("metrics")]) for key, instance in stored.items()
     }
     trials = []
-    for (run, solved, own), paths in zip(planned, files, strict=True):
-        final = with_files(_with_sampler(solved, own, sampler), paths)
+    for (run, solved, run_options), paths in zip(planned, files, strict=True):
+        final = with_files(_with_sampler(solved, run_options, sampler), paths)
         if offload is not None and "device" in final:
             final["offload"] = Unkeyed(offload)
         job = partial(_solve, run, *solved, limits, final, **revision)
@@ -283,23 +283,23 @@ def _options_of(
     problem: Problem, seed: int, needed: Sequence[str], options: Mapping[str, Any]
 ) -> dict[str, Any]:
     """Return the options for a problem, whose optimum is computed here once for all processes."""
-    own = dict(options)
+    resolved = dict(options)
     stop = options["stop"]
     metrics = options.get("metrics", ())
     limited = (*needed, *(stop if isinstance(stop, Mapping) else ()))
     columns = [name for name in limited if name not in metrics]
-    if "among" in own:
-        own["among"] = check_among(own["among"], problem.size)
-    judged = judged_by(_select_measured(problem, metrics), own.get("among")).problem
-    on_ranks = getattr(own["backend"], "backend", own["backend"]) in ("mpi", "elastic")
-    known = find_optimum(judged, own.get("optimum"), columns, on_ranks=on_ranks)
+    if "among" in resolved:
+        resolved["among"] = check_among(resolved["among"], problem.size)
+    evaluated = judged_by(_select_measured(problem, metrics), resolved.get("among")).problem
+    on_ranks = getattr(resolved["backend"], "backend", resolved["backend"]) in ("mpi", "elastic")
+    known = find_optimum(evaluated, resolved.get("optimum"), columns, on_ranks=on_ranks)
     if known != problem.has_optimum:
-        own["optimum"] = known
-    if callable(own.get("x0")):
-        own["x0"] = _create_start(own["x0"], problem.size, seed)
-    if "x0" in own:
-        starting_points(problem, own["x0"])
-    return own
+        resolved["optimum"] = known
+    if callable(resolved.get("x0")):
+        resolved["x0"] = _create_start(resolved["x0"], problem.size, seed)
+    if "x0" in resolved:
+        starting_points(problem, resolved["x0"])
+    return resolved
 
 
 def _describe_absent(topologies: Mapping[str, Any], options: Mapping[str, Any]) -> Any:
@@ -388,12 +388,16 @@ def _swept(
                 f"algorithms[{name!r}] is {algorithm!r}; pass an instance, such as "
                 "algorithms.EXTRA(lr=0.1)"
             )
-        own: Any = algorithm
-        fields = [f.name for f in dataclasses.fields(own)] if dataclasses.is_dataclass(own) else []
+        instance: Any = algorithm
+        fields = (
+            [f.name for f in dataclasses.fields(instance)]
+            if dataclasses.is_dataclass(instance)
+            else []
+        )
         used = [*fields, "n"] if is_size else fields
         known.update(used)
         for field in sweep.keys() & fields:
-            if callable(getattr(own, field)) and not any(map(callable, sweep[field])):
+            if callable(getattr(instance, field)) and not any(map(callable, sweep[field])):
                 warn(
                     f"sweep replaces the schedule that algorithms[{name!r}] has as {field} with "
                     "constants; to tune a schedule, sweep functions, or create it in the "
@@ -401,7 +405,7 @@ def _swept(
                 )
         for values in combinations(sweep, used):
             changes = {key: value for key, value in values.items() if key in fields}
-            variant = dataclasses.replace(own, **changes) if changes else algorithm
+            variant = dataclasses.replace(instance, **changes) if changes else algorithm
             variants.append((name, variant, values))
     for name in sweep.keys() - known:
         hint = nearest(name, known) if known else "declare it as a field of a dataclass"
@@ -416,7 +420,7 @@ def _solve(
     problem: Problem,
     tolerance: Mapping[str, float],
     options: Mapping[str, Any],
-    place: Path | None,
+    store_path: Path | None,
     revision: int = 0,
 ) -> Outcome:
     """Return the fields of one run.
@@ -424,7 +428,7 @@ def _solve(
     ``revision`` only changes the key: in timed runs of version 0.5, "step" is a record's index.
     """
     options = {name: o.value if type(o) is Unkeyed else o for name, o in options.items()}
-    sources = Sources(is_keyed=True, is_stored=place is not None)
+    sources = Sources(is_keyed=True, is_stored=store_path is not None)
     try:
         with record_warnings() as warned, collect_sources(sources), use_study_seeds([run.seed]):
             history = solve(copy.copy(algorithm), problem, progress=False, **options)
@@ -476,9 +480,9 @@ def _resumed_sampler(
     """Return the sampler of a study's checkpoints, which its remaining runs must use too."""
     for sampler in SAMPLERS:
         for run, solved, options in planned:
-            own = _with_sampler(solved, options, sampler)
-            may_resume = {"sampler", "resume"} <= own.keys()
-            if may_resume and "resume" in finder.find_files(run, solved, own):
+            resolved = _with_sampler(solved, options, sampler)
+            may_resume = {"sampler", "resume"} <= resolved.keys()
+            if may_resume and "resume" in finder.find_files(run, solved, resolved):
                 return sampler
     return PHILOX
 

@@ -100,16 +100,16 @@ def _dimension(
     return named(what, many, lambda model: none if model is None else repr(model))
 
 
-def fit_networks(places: Mapping[str, Mapping[str, Any]], size: int) -> dict[str, Any]:
-    """Return the places of runs of one size; a network that is named by its repr stays so."""
+def fit_networks(environments: Mapping[str, Mapping[str, Any]], size: int) -> dict[str, Any]:
+    """Return the environments of runs of one size; a network that is named by its repr stays so."""
     from dectool.sim.fabric._fabric import fit_network
 
     networks = {}
-    for name, network in places["networks"].items():
+    for name, network in environments["networks"].items():
         fitted = fit_network(network, size)
         is_renamed = fitted is not network and name == repr(network)
         networks[repr(fitted) if is_renamed else name] = fitted
-    return {**places, "networks": networks}
+    return {**environments, "networks": networks}
 
 
 def _convert_graph(graph: Any, check: bool) -> Any:

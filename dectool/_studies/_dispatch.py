@@ -65,14 +65,14 @@ class Dispatcher:
         remaining jobs run in this process.
         """
         # A script needs a process of its own, so its worker cannot decline.
-        run = _run_with_doubt if workers.is_single_use else _run_or_decline
+        run = _run_with_warning if workers.is_single_use else _run_or_decline
         variables = Variables(self._jobs)
         if workers.is_single_use:
             self._changes = workers.find_changes(self._jobs, with_caches=False)
         else:
             # The manifest does not have the state of a logger and the like.
-            owners = {place for place, value in variables.values.items() if list_state(value)}
-            state = {place for place in variables.values if place[:-1] in owners}
+            owners = {location for location, value in variables.values.items() if list_state(value)}
+            state = {location for location in variables.values if location[:-1] in owners}
             self._changes = variables.select(
                 {*filter(variables.can_send, variables.edited | state)}
             )
@@ -110,7 +110,7 @@ class Dispatcher:
         assert self._changes is not None
         variables.add(roots)
         sent = self._changes.values.keys()
-        declined = [place for place in variables.values if place[:2] in roots]
+        declined = [location for location in variables.values if location[:2] in roots]
         new = set(filter(variables.can_send, declined))
         self._changes = variables.select(sent | new)
         return not new <= sent
@@ -160,17 +160,17 @@ def _run_or_decline(manifest: Manifest, job: Callable[[], Any]) -> Any:
     return job()
 
 
-def _run_with_doubt(manifest: Manifest, job: Callable[[], Any]) -> Any:
+def _run_with_warning(manifest: Manifest, job: Callable[[], Any]) -> Any:
     differences = manifest.find_differences()
     if not differences:
         return job()
-    doubt = (
+    warning = (
         f"the workers have another {name_variables(differences)} than this process, so their "
         "results may differ, and are not stored. Give them the same files, and restart them; "
         "compute a value that is meant to differ inside a function"
     )
     with has_other_code.set(True):
-        return {**job(), DOUBT: doubt}
+        return {**job(), DOUBT: warning}
 
 
 def _run_sent(manifest: Manifest, number: int, payload: Payload) -> Any:
@@ -188,7 +188,7 @@ def _run_sent(manifest: Manifest, number: int, payload: Payload) -> Any:
     manifest.unload_stale_modules()
     job = unpack_code(packed, "executor")[payload.position]
     del packed
-    return _run_with_doubt(manifest, job)
+    return _run_with_warning(manifest, job)
 
 
 def _run_in_own_process(job: Job) -> Any:

@@ -66,12 +66,12 @@ def name_group(algorithm: Any, problem: Any, options: Mapping[str, Any]) -> Hash
     values = {name: getattr(algorithm, name, None) for name in fields}
     fixed = [(name, id(value)) for name, value in values.items() if type(value) is not float]
     graph = options["topology"]
-    place: Hashable = id(graph)
+    graph_key: Hashable = id(graph)
     if type(graph) is Topology:  # a function of n creates an equal graph for each seed
         arrays = (graph.W.data, graph.W.indices, graph.W.indptr)
-        place = (graph.name, *(hashlib.sha256(array.tobytes()).digest() for array in arrays))
+        graph_key = (graph.name, *(hashlib.sha256(array.tobytes()).digest() for array in arrays))
     models = (problem, options["network"], options["compute"])
-    return id(type(algorithm)), *fixed, place, *map(id, models)
+    return id(type(algorithm)), *fixed, graph_key, *map(id, models)
 
 
 def solve_group(jobs: Mapping[int, Any], claim: Callable[[int], bool]) -> _Outcomes:
@@ -202,7 +202,9 @@ class _Group:
                     if joined[0] is self._first and run.records[-1].latest > 0:
                         self._check(run.records[-1])
                     ended = [
-                        (member, _create_history(own)) for member, own in pairs if own.has_ended
+                        (member, _create_history(records))
+                        for member, records in pairs
+                        if records.has_ended
                     ]
                 except Exception as error:  # a separate run raises it again, if it is the user's
                     note_hidden(error)
@@ -216,7 +218,9 @@ class _Group:
                     outcome = {**self._reference, **outcome}  # it has read the same files
                     outcome |= _name_schedules(member)
                     yield from self._finish(member, outcome, is_repeatable=effects.is_repeatable)
-            going = [member for member, own in pairs if not (own.has_ended or _is_huge(own))]
+            going = [
+                member for member, records in pairs if not (records.has_ended or _is_huge(records))
+            ]
             if len(going) == len(joined):
                 return
             members = [member for member in going if member is not self._first]

@@ -26,7 +26,7 @@ from dectool._user_code._effects import protect_arrays
 from dectool._user_code._walk import find_reachable
 from dectool._utils._origin import is_builtin
 from dectool._utils._types import Array
-from dectool._vectorizer._captured_constants import HeldData, find_held_data
+from dectool._vectorizer._captured_constants import CapturedData, find_captured_data
 from dectool._vectorizer._joint_backend import create_communicator
 from dectool._vectorizer._joint_graphs import JointGraphs
 from dectool._vectorizer._joint_oracle import JointOracle, JointView
@@ -70,13 +70,13 @@ class Member(NamedTuple):
         """The problem that the built-in metrics refer to."""
         return _select_measured(self.problem, self.options.get("metrics") or {})
 
-    def create_records(self, judged: Judged) -> Records:
+    def create_records(self, evaluated: Judged) -> Records:
         """Return the empty table of its records."""
         problem = self.measured
         start = starting_points(self.problem, self.options.get("x0"))
         return Records(
             problem,
-            among=judged,
+            among=evaluated,
             optimum=self.options.get("optimum", problem.has_optimum),
             steps=self.options["steps"],
             start=start.reshape(problem.size, problem.dim),
@@ -101,19 +101,19 @@ class JointRun:
         self._problem = members[0].problem
         self._options = members[0].options
         rank = check_measured_rank(members[0].algorithm, self._problem.size)
-        self._judged = judged_by(members[0].measured, self._options.get("among"), rank)
+        self._evaluated = judged_by(members[0].measured, self._options.get("among"), rank)
         self._algorithms = {id(member.algorithm): member.algorithm for member in members}
-        places = [[*self._algorithms].index(id(member.algorithm)) for member in members]
-        self._variants = np.repeat(places, self._problem.size)
+        indices = [[*self._algorithms].index(id(member.algorithm)) for member in members]
+        self._variants = np.repeat(indices, self._problem.size)
         self._current: list[Algorithm] = []
         self._links: Links | None = None
         self._schedules: list[Schedule] = []  # of each member, if they differ
-        self.records = [member.create_records(self._judged) for member in members]
+        self.records = [member.create_records(self._evaluated) for member in members]
         shape = (self._problem.size, self._problem.dim)
         self._block = max(1, min(_RECORDS, _BLOCK // (len(members) * math.prod(shape))))
         self._iterates = np.empty((len(members), self._block, *shape))
         self._costs: list[dict[str, Any]] = []
-        self._own: list[list[dict[str, Any]]] = [[] for _ in members]
+        self._user_metrics: list[list[dict[str, Any]]] = [[] for _ in members]
 
     @holds_caches
     def run(self) -> None:
@@ -130,19 +130,21 @@ class JointRun:
         checked = dict.fromkeys(self._schedules or [schedule]) if options["check"] else {}
         for algorithm in self._algorithms.values():
             check_oracle(algorithm, problem, options["batch_size"], options["check"])
-            for own in checked:
-                check_needs(algorithm.name, algorithm.needs, own)
+            for member_problem in checked:
+                check_needs(algorithm.name, algorithm.needs, member_problem)
         attempt = partial(self._attempt, schedule)
-        reached = find_reachable(self._members[0].algorithm)
-        with protect_arrays(reached):
-            try_plans(attempt, reached, problem.size, self._find_held, runs=len(self._members))
+        reachable = find_reachable(self._members[0].algorithm)
+        with protect_arrays(reachable):
+            try_plans(
+                attempt, reachable, problem.size, self._find_captured, runs=len(self._members)
+            )
 
     def _follow_seeds(self, given: Schedule) -> Schedule:
         """Find the links or the graphs of each member; return the schedule that a step sees."""
         seeds = [member.seed for member in self._members]
         if (links := find_links(given)) is not None:
-            own = seeds if given._is_unseeded else [links.seed or 0] * len(seeds)
-            self._links = replace(links, seeds=tuple(own))
+            member_seeds = seeds if given._is_unseeded else [links.seed or 0] * len(seeds)
+            self._links = replace(links, seeds=tuple(member_seeds))
             return open_links(given)
         if given._is_unseeded and len({*seeds}) > 1:
             self._schedules = [*map(cache(given._with_seed), seeds)]
@@ -152,15 +154,15 @@ class JointRun:
             raise NotVectorized("has a schedule that may depend on the seed")
         return schedule
 
-    def _find_held(self) -> HeldData | None:
+    def _find_captured(self) -> CapturedData | None:
         algorithms = (*self._algorithms.values(),)
         if is_builtin(type(algorithms[0])):  # they use the oracle's private methods
             return None
-        return find_held_data(algorithms, len(self._variants))
+        return find_captured_data(algorithms, len(self._variants))
 
     def _attempt(self, schedule: Schedule, plan: Plan) -> None:
         if self.records[0].rows:
-            self.records = [member.create_records(self._judged) for member in self._members]
+            self.records = [member.create_records(self._evaluated) for member in self._members]
         options = self._options
         seeds = [member.seed for member in self._members]
         graph = (self._schedules or [schedule])[0].at(0)
@@ -182,7 +184,7 @@ class JointRun:
             with closing(calls):
                 self._take_steps(schedule, comm, grad, calls)
         except Mismatch:  # even the members that have ended may be wrong
-            self.records = [member.create_records(self._judged) for member in self._members]
+            self.records = [member.create_records(self._evaluated) for member in self._members]
             raise
         except NotVectorized:
             self._measure()
@@ -279,12 +281,12 @@ class JointRun:
     def _measure_states(self, X: Array, state: Mapping[str, Any]) -> None:
         """Evaluate the user's metrics now, since the next step replaces the state."""
         names = [*state]
-        is_finite = np.isfinite(X if self._judged.mask is None else X[:, self._judged.mask])
+        is_finite = np.isfinite(X if self._evaluated.mask is None else X[:, self._evaluated.mask])
         for m, is_sound in enumerate(np.asarray(is_finite.all(axis=(1, 2)))):
             records = self.records[m]
-            judged = self._judged if is_sound and not records.has_ended else None
+            evaluated = self._evaluated if is_sound and not records.has_ended else None
             fields = LazyFields(names, partial(_gather_member, state, m, X.shape[1]))
-            self._own[m].append(records.measure_own(X[m], judged, fields))
+            self._user_metrics[m].append(records.measure_user_metrics(X[m], evaluated, fields))
 
     def _measure(self) -> None:
         """Pass the waiting records to the members that have not ended."""
@@ -295,9 +297,9 @@ class JointRun:
         self._costs = []
         for m, records in enumerate(self.records):
             if not records.has_ended:
-                own = {name: a if a.ndim == 1 else a[:, m] for name, a in costs.items()}
-                records.extend(X[m], own, self._own[m] or None)
-            self._own[m] = []
+                member_costs = {name: a if a.ndim == 1 else a[:, m] for name, a in costs.items()}
+                records.extend(X[m], member_costs, self._user_metrics[m] or None)
+            self._user_metrics[m] = []
 
     def _is_wasteful(self, done: int) -> bool:
         """Return whether members that have ended cost more than repeating the others' steps."""

@@ -132,9 +132,9 @@ def find_place(root: Path, trial: Trial, known: dict[int, Fingerprint]) -> Path:
     here = os.getcwd()
     known |= {id(part): Fingerprint(part, here) for part in trial.shared if id(part) not in known}
     key = Fingerprint(trial.job, here, parts=[known[id(part)] for part in trial.shared]).key[:_KEY]
-    place = root / f"{_name(trial.run, trial.detail)}-{key}"
-    old = locate_old_run(place)
-    return old if reuses_old_runs() and exists(old) else place
+    run_dir = root / f"{_name(trial.run, trial.detail)}-{key}"
+    old = locate_old_run(run_dir)
+    return old if reuses_old_runs() and exists(old) else run_dir
 
 
 def _name(run: Run, detail: str) -> str:
@@ -142,35 +142,35 @@ def _name(run: Run, detail: str) -> str:
     return avoid_device_name(name)
 
 
-def name_run(run: Run, place: Path | None) -> Run:
+def name_run(run: Run, run_dir: Path | None) -> Run:
     """Return a run with the name of its directory, if it has one."""
-    return run if place is None else replace(run, directory=_name_directory(place))
+    return run if run_dir is None else replace(run, directory=_name_directory(run_dir))
 
 
-def _name_directory(place: Path) -> str:
+def _name_directory(run_dir: Path) -> str:
     """Return the path of a run's directory within that of its study."""
-    folder = f"runs/{OLD_RUNS}" if place.parent.name == OLD_RUNS else "runs"
-    return f"{folder}/{place.name}"
+    folder = f"runs/{OLD_RUNS}" if run_dir.parent.name == OLD_RUNS else "runs"
+    return f"{folder}/{run_dir.name}"
 
 
-def start_job(job: Callable[[Path | None], Outcome], place: Path | None) -> Outcome:
+def start_job(job: Callable[[Path | None], Outcome], run_dir: Path | None) -> Outcome:
     """Return the outcome of a job that writes files, into an empty directory."""
-    if place is not None:
+    if run_dir is not None:
         try:
-            keep_old_run(place)
+            keep_old_run(run_dir)
             # What an interrupted attempt has left, such as a checkpoint, must not be resumed from.
-            shutil.rmtree(place, ignore_errors=True)
-            place.mkdir(parents=True)
+            shutil.rmtree(run_dir, ignore_errors=True)
+            run_dir.mkdir(parents=True)
         except OSError:  # the study goes on, and the save reports a disk that still fails
-            place = None
-    return run_job(job, place)
+            run_dir = None
+    return run_job(job, run_dir)
 
 
-def run_job(job: Callable[[Path | None], Outcome], place: Path | None) -> Outcome:
+def run_job(job: Callable[[Path | None], Outcome], run_dir: Path | None) -> Outcome:
     """Return the outcome of a job, and note whether it used MPI."""
     sizes: list[int] = []
     with watch_runs(lambda settings: sizes.append(settings.size)):
-        outcome = job(place)
+        outcome = job(run_dir)
     return {**outcome, MPI_SIZE: sizes[0]} if sizes else outcome
 
 
@@ -193,7 +193,7 @@ def describe_unkeyed(trial: Trial, *, searches_job: bool = True) -> Outcome:
     return {name: value for name, value in entries.items() if value}
 
 
-def save(place: Path, outcome: Outcome, origin: str = "") -> Outcome:
+def save(run_dir: Path, outcome: Outcome, origin: str = "") -> Outcome:
     """Store the outcome of a run in its directory, and return it without a large x in memory.
 
     If that fails, it warns and returns the outcome as it is, so the study keeps it. An outcome that
@@ -209,12 +209,12 @@ def save(place: Path, outcome: Outcome, origin: str = "") -> Outcome:
     }
     try:
         if not is_old(outcome[VERSION]):  # else it is the old run itself, under its present key
-            keep_old_run(place)
-        create_directory(place)
-        x = _store_iterates(place, outcome.get("x"))
+            keep_old_run(run_dir)
+        create_directory(run_dir)
+        x = _store_iterates(run_dir, outcome.get("x"))
         entry = {"x": {"file": x.path.name, "dtype": x.dtype}} if x else {}
         content |= {"format": _FORMAT if x else 1, "outcome": to_json({**outcome, **entry})}
-        write_text(place / "result.json", json.dumps(content))
+        write_text(run_dir / "result.json", json.dumps(content))
     except OSError as error:
         warn(f"a run is not stored, so a later study will repeat it: {error}")
         return outcome
@@ -235,23 +235,23 @@ def drop_unreadable(outcome: Outcome) -> Outcome:
     return {**outcome, "inputs": inputs}
 
 
-def _store_iterates(place: Path, x: object) -> StoredIterates | None:
+def _store_iterates(run_dir: Path, x: object) -> StoredIterates | None:
     """Write a large x to a file, whose name changes if a repeated run gives other values."""
     if isinstance(x, StoredIterates):  # its directory may have been renamed
-        return replace(x, path=place / x.path.name)
+        return replace(x, path=run_dir / x.path.name)
     if not isinstance(x, np.ndarray) or x.nbytes <= _INLINE:
         return None
-    path = place / f"x-{zlib.crc32(np.ascontiguousarray(x).data):08x}.npy"
+    path = run_dir / f"x-{zlib.crc32(np.ascontiguousarray(x).data):08x}.npy"
     with written_whole(path) as temporary, temporary.open("wb") as file:
         np.save(file, x, allow_pickle=False)
     return StoredIterates(path, str(x.dtype))
 
 
-def find_iterates(place: Path) -> Path | None:
+def find_iterates(run_dir: Path) -> Path | None:
     """Return the file of x that the result in a directory names, if any."""
     with suppress(OSError, ValueError, KeyError, TypeError):
-        content = json.loads((place / "result.json").read_bytes())
-        return place / Path(content["outcome"]["x"]["file"]).name
+        content = json.loads((run_dir / "result.json").read_bytes())
+        return run_dir / Path(content["outcome"]["x"]["file"]).name
     return None
 
 
@@ -301,35 +301,35 @@ class Reader:
         runs = [root / entry for entry in entries if len(entry.rpartition("-")[2]) == digits]
         return filter(exists, (run / "result.json" for run in runs))
 
-    def _list_namesakes(self, place: Path) -> Iterator[Path]:
+    def _list_namesakes(self, run_dir: Path) -> Iterator[Path]:
         """Yield the results of other runs with the same label."""
-        files = self._list_results(place.parent, place.name.rpartition("-")[0])
-        return (file for file in files if file.parent != place)
+        files = self._list_results(run_dir.parent, run_dir.name.rpartition("-")[0])
+        return (file for file in files if file.parent != run_dir)
 
-    def find(self, place: Path, trial: Trial, earlier: EarlierRuns) -> Outcome | str | None:
+    def find(self, run_dir: Path, trial: Trial, earlier: EarlierRuns) -> Outcome | str | None:
         """Return a trial's outcome, why it cannot be used, or ``None`` if none is stored.
 
-        A run under the key of an earlier version is moved to ``place``, if it still holds.
+        A run under the key of an earlier version is moved to ``run_dir``, if it still holds.
         """
-        if exists(place / "result.json"):
-            return self.load(place, trial)
-        if has_namesakes := any(self._list_namesakes(place)):
+        if exists(run_dir / "result.json"):
+            return self.load(run_dir, trial)
+        if has_namesakes := any(self._list_namesakes(run_dir)):
             key = Fingerprint(trial.job, os.getcwd()).earlier_key[:_KEY]
-            old = place.with_name(place.name[:-_KEY] + key)
+            old = run_dir.with_name(run_dir.name[:-_KEY] + key)
             if exists(old / "result.json"):
-                return _move(old, place, self.load(old, trial))
+                return _move(old, run_dir, self.load(old, trial))
         # Version 0.3 has no details in its names.
         names = dict.fromkeys([_name(trial.run, trial.detail), _name(trial.run, "")])
         stored = {
             file.parent.name[-_EARLIER_KEY:]: file.parent
             for name in names
-            for file in self._list_results(place.parent, name, _EARLIER_KEY)
+            for file in self._list_results(run_dir.parent, name, _EARLIER_KEY)
         }
         if stored and (digits := earlier.match(trial.job, stored)) is not None:
             old = stored[digits]
             outcome = self.load(old, trial)
             outcome = outcome if isinstance(outcome, str) else earlier.update(trial, outcome)
-            return _move(old, place, outcome)
+            return _move(old, run_dir, outcome)
         if has_namesakes:
             return "the code, arguments or cluster have changed"
         if stored:
@@ -338,7 +338,7 @@ class Reader:
 
     def load(
         self,
-        place: Path,
+        run_dir: Path,
         trial: Trial | None = None,
         *,
         unkeyed: Outcome | None = None,
@@ -349,7 +349,7 @@ class Reader:
         error of the file system is raised, since repeating a run replaces it.
         """
         with suppress(*ABSENT, AttributeError, ValueError, KeyError, TypeError):
-            content = json.loads((place / "result.json").read_bytes())
+            content = json.loads((run_dir / "result.json").read_bytes())
             version = read_version(content["outcome"])
             if is_old(version) and not reuses_old_runs():
                 return TOO_OLD
@@ -378,7 +378,7 @@ class Reader:
                 outcome: Outcome = from_json(content["outcome"])
                 if content["format"] == _FORMAT:
                     x = StoredIterates(
-                        place / Path(outcome["x"]["file"]).name, outcome["x"]["dtype"]
+                        run_dir / Path(outcome["x"]["file"]).name, outcome["x"]["dtype"]
                     )
                     if not exists(x.path):
                         return "the file of the final iterates is missing"
@@ -388,9 +388,9 @@ class Reader:
                 return {**outcome, "inputs": inputs} if inputs else outcome
         return "the result is unreadable, or of a newer version"
 
-    def load_namesakes(self, place: Path, trial: Trial) -> Iterator[tuple[Outcome, str]]:
+    def load_namesakes(self, run_dir: Path, trial: Trial) -> Iterator[tuple[Outcome, str]]:
         """Yield the valid outcome and the directory of each run with the same label."""
-        for file in sorted(self._list_namesakes(place)):
+        for file in sorted(self._list_namesakes(run_dir)):
             if isinstance(stored := self.load(file.parent, trial), Mapping):
                 yield stored, _name_directory(file.parent)
 
@@ -414,17 +414,17 @@ def _compare_unkeyed(stored: Outcome, unkeyed: Outcome) -> str:
     return ""
 
 
-def _move(old: Path, place: Path, outcome: Outcome | str) -> Outcome | str:
+def _move(old: Path, run_dir: Path, outcome: Outcome | str) -> Outcome | str:
     """Store a valid outcome under its present key instead of the old one; return it."""
     if isinstance(outcome, str):
         return outcome
-    if exists(place) and not exists(place / "result.json"):
-        shutil.rmtree(place, ignore_errors=True)  # what an interrupted run has left
+    if exists(run_dir) and not exists(run_dir / "result.json"):
+        shutil.rmtree(run_dir, ignore_errors=True)  # what an interrupted run has left
     with suppress_refusal():  # on a read-only disk, it keeps the old key
         try:
-            old.rename(place)
+            old.rename(run_dir)
         except OSError:
-            if not exists(place / "result.json"):  # else another process was faster
+            if not exists(run_dir / "result.json"):  # else another process was faster
                 raise
-        outcome = save(place, outcome)
+        outcome = save(run_dir, outcome)
     return outcome

@@ -127,10 +127,10 @@ def unit_of(cells: Iterable[str]) -> Unit | None:
         match = _WITH_UNIT.fullmatch(cell.strip())
         if match is None:
             return None
-        found = Unit(match[1] or "", match[2] or "")
-        if found == Unit("", "") or unit not in (None, found):
+        parsed = Unit(match[1] or "", match[2] or "")
+        if parsed == Unit("", "") or unit not in (None, parsed):
             return None
-        unit = found
+        unit = parsed
     return unit
 
 
@@ -155,21 +155,21 @@ def marks(cells: Iterable[str]) -> Marks:
         >>> marks(["1,5", "3"]), marks(["1,234"])
         (Marks(point=None, comma='1,5', either=None), Marks(point=None, comma=None, either='1,234'))
     """
-    found: dict[str, str] = {}
+    examples: dict[str, str] = {}
     for cell in cells:
-        if "," not in cell and ("." not in cell or "sure ." in found):
+        if "," not in cell and ("." not in cell or "sure ." in examples):
             continue
         text = cell.strip()
         if THREE_DIGITS.fullmatch(text):
-            found.setdefault("point" if "." in text else "either", text)
+            examples.setdefault("point" if "." in text else "either", text)
             continue
         by = [mark for mark in ".," if number(text, mark) is not None]
         if len(by) == 1:
-            found.setdefault("sure " + by[0], text)
-    comma = found.get("sure ,")
+            examples.setdefault("sure " + by[0], text)
+    comma = examples.get("sure ,")
     # "1.234" is a decimal fraction unless other numbers have a decimal comma.
-    point = found.get("sure .") or (found.get("point") if comma is None else None)
-    return Marks(point, comma, found.get("either"))
+    point = examples.get("sure .") or (examples.get("point") if comma is None else None)
+    return Marks(point, comma, examples.get("either"))
 
 
 def column(cells: Sequence[str], decimal: str) -> NDArray[np.float64] | None:

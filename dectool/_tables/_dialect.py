@@ -75,10 +75,10 @@ class Shape:
     unit_names: tuple[str | None, ...]
     na_values: tuple[str, ...] | None
 
-    def column(self, place: int) -> str:
+    def column(self, index: int) -> str:
         """Return the name of a column for messages."""
-        name = self.names[place] if self.names else ""
-        return f"column {place + 1} ({name})" if name else f"column {place + 1}"
+        name = self.names[index] if self.names else ""
+        return f"column {index + 1} ({name})" if name else f"column {index + 1}"
 
 
 def shape(
@@ -106,16 +106,16 @@ def shape(
     above = preamble(lines)
     lines = lines[above.lines :]
     delimiter = delimiter or above.delimiter or find_delimiter(lines, source.name)
-    found = list(itertools.islice(records(lines, delimiter, source.name, above.lines), COMPARED))
-    if not found:
+    rows = list(itertools.islice(records(lines, delimiter, source.name, above.lines), COMPARED))
+    if not rows:
         raise DataError(f"{source.name} is empty; it must contain one sample per line")
-    width = width_of(found)
+    width = width_of(rows)
     comment = above.comment
     if comment is not None:
         comment = next(records(comment[1], delimiter, source.name, comment[0] - 1), None)
     notes: list[str] = []
     search = partial(search_records, source, delimiter)
-    top = find_header(source.name, found, width, comment, header, notes, search)
+    top = find_header(source.name, rows, width, comment, header, notes, search)
     if not top.data:
         raise DataError(
             f"{source.name} contains a header only; it must contain one sample per line"
@@ -128,12 +128,12 @@ def shape(
     columns = [[cells[j] for _, cells in top.data if j < len(cells)] for j in range(width)]
     if na_values:
         columns = [["?" if cell.strip() in na_values else cell for cell in c] for c in columns]
-    if len(found) == COMPARED:
-        _find_late_values(source, delimiter, found[-1][0], columns, na_values or ())
+    if len(rows) == COMPARED:
+        _find_late_values(source, delimiter, rows[-1][0], columns, na_values or ())
     units = tuple(map(unit_of, columns))
-    for place, unit in enumerate(units):
+    for index, unit in enumerate(units):
         if unit is not None:
-            columns[place] = [unit.strip(cell) for cell in columns[place]]
+            columns[index] = [unit.strip(cell) for cell in columns[index]]
     basis = "known"
     if decimal is None:
         decimal, basis = _detect_decimal(source.name, columns, delimiter, usual)
@@ -174,8 +174,8 @@ def _find_late_values(
 def _name_units(
     kinds: Sequence[str], units: Sequence[Unit | None], below: Sequence[str]
 ) -> Iterator[str | None]:
-    for place, (kind, unit) in enumerate(zip(kinds, units, strict=True)):
-        name = "".join(unit or below[place : place + 1])
+    for index, (kind, unit) in enumerate(zip(kinds, units, strict=True)):
+        name = "".join(unit or below[index : index + 1])
         yield simplify_unit("" if is_missing(name) else name) if kind == "number" else None
 
 
@@ -241,16 +241,16 @@ def _detect_index(
     """Return the position of a column that numbers the rows, if there is one."""
     if len(columns) < 3:
         return range(0)
-    for place, column in enumerate(columns):
+    for index, column in enumerate(columns):
         cells = [cell.strip().removesuffix(".0") for cell in column]
         if len(set(cells)) < len(cells):
             continue
-        name = names[place].lower() if names else None
+        name = names[index].lower() if names else None
         numbers = name in INDEX_NAMES and all(cell.isdigit() for cell in cells)
         if numbers or (name is not None and name.endswith("id") and counts(cells)):
-            notes.append(f"column {place + 1} ({names[place]}) is a row index and is ignored")
-            return range(place, place + 1)
-        unnamed = place == 0 and name is None and len(cells) >= _COUNTED
+            notes.append(f"column {index + 1} ({names[index]}) is a row index and is ignored")
+            return range(index, index + 1)
+        unnamed = index == 0 and name is None and len(cells) >= _COUNTED
         if unnamed and cells[0] in ("0", "1") and counts(cells):
             notes.append("column 1 is a row index and is ignored")
             return range(1)

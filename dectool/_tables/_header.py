@@ -35,20 +35,20 @@ class TableHeader(NamedTuple):
     units: tuple[str, ...] = ()
 
 
-def width_of(found: Sequence[Record]) -> int:
+def width_of(rows: Sequence[Record]) -> int:
     """Return the number of cells per record, ignoring empty cells from trailing delimiters."""
-    counts = Counter(len(cells) for _, cells in found)
+    counts = Counter(len(cells) for _, cells in rows)
     most = max(counts.values())
-    first = len(found[0][1])
+    first = len(rows[0][1])
     width = first if counts[first] == most else max(w for w, c in counts.items() if c == most)
-    while width > 2 and all(not "".join(cells[width - 1 :]).strip() for _, cells in found):
+    while width > 2 and all(not "".join(cells[width - 1 :]).strip() for _, cells in rows):
         width -= 1
     return width
 
 
 def find_header(
     name: str,
-    found: list[Record],
+    table_rows: list[Record],
     width: int,
     comment: Record | None,
     wanted: bool | None,
@@ -59,7 +59,7 @@ def find_header(
 
     Args:
         name: Name of the file, for messages.
-        found: The first records.
+        table_rows: The first records.
         width: Number of cells in a record.
         comment: The last comment above the table, split into cells; it may contain the header.
         wanted: Whether there is a header; ``None`` to detect it.
@@ -71,43 +71,45 @@ def find_header(
             header or data.
     """
     if wanted is False:
-        return TableHeader((), found[0][0] - 1, found, False)
-    found = _drop_repetitions(found[_count_titles(found, width) :])
+        return TableHeader((), table_rows[0][0] - 1, table_rows, False)
+    table_rows = _drop_repetitions(table_rows[_count_titles(table_rows, width) :])
     if comment is not None and len(comment[1]) == width and not any(map(is_number, comment[1])):
-        return TableHeader(_tidy(comment[1]), found[0][0] - 1, found, False)
-    line, first = found[0]
+        return TableHeader(_tidy(comment[1]), table_rows[0][0] - 1, table_rows, False)
+    line, first = table_rows[0]
     words = not any(map(is_number, first))
-    if words and len(first) == width - 1 and len(found) > 1 and len(found[1][1]) >= width:
-        return TableHeader(("", *_tidy(first)), line, found[1:], True)
-    if words and any(cell.strip() for cell in first[width:]) and len(found) > 1:
+    if words and len(first) == width - 1 and len(table_rows) > 1 and len(table_rows[1][1]) >= width:
+        return TableHeader(("", *_tidy(first)), line, table_rows[1:], True)
+    if words and any(cell.strip() for cell in first[width:]) and len(table_rows) > 1:
         raise DataError(
-            f"{name}, line {found[1][0]}: {width} values, where line {line} has {len(first)} "
+            f"{name}, line {table_rows[1][0]}: {width} values, where line {line} has {len(first)} "
             "names; every line must have as many values as there are names"
         )
-    rows = _find_text_rows(found, width)
+    rows = _find_text_rows(table_rows, width)
     if len(rows) > 1:
         # The header is the row with the most distinct cells; rows of units or group names have
         # blanks or repeats.
         names = max(rows, key=lambda row: len({cell.strip() for cell in row[1]} - {""}))
         notes.append(f"line {names[0]} is the header")
         units = () if rows[-1][1] == names[1] else _tidy(rows[-1][1])
-        return TableHeader(_tidy(names[1][:width]), rows[-1][0], found[len(rows) :], False, units)
-    if wanted or _is_header(name, found, width, notes, search):
-        return TableHeader(_tidy(first[:width]), line, found[1:], False)
-    return TableHeader((), line - 1, found, False)
+        return TableHeader(
+            _tidy(names[1][:width]), rows[-1][0], table_rows[len(rows) :], False, units
+        )
+    if wanted or _is_header(name, table_rows, width, notes, search):
+        return TableHeader(_tidy(first[:width]), line, table_rows[1:], False)
+    return TableHeader((), line - 1, table_rows, False)
 
 
-def check_repetition(name: str, header: Sequence[str], found: Sequence[Record]) -> None:
+def check_repetition(name: str, header: Sequence[str], rows: Sequence[Record]) -> None:
     """Raise a ``DataError`` if one of some records repeats the header, in any order."""
     names = _list_names(header)
     if not names:
         return
     word = max(" ".join(names).split(), key=len)
     is_numeric = all(map(is_number, header))
-    for line, cells in found:
+    for line, cells in rows:
         if is_numeric:
             is_like = cells[0].strip("\ufeff ") == header[0] and _tidy(cells[1:]) == (*header[1:],)
-            if is_like and _may_be_sample(cells, found):
+            if is_like and _may_be_sample(cells, rows):
                 return
         else:
             is_like = word in "".join(cells) and _list_names(cells) == names
@@ -119,12 +121,13 @@ def check_repetition(name: str, header: Sequence[str], found: Sequence[Record]) 
             )
 
 
-def _may_be_sample(numbers: list[str], found: Sequence[Record]) -> bool:
+def _may_be_sample(numbers: list[str], rows: Sequence[Record]) -> bool:
     """Return whether a line of numbers is short, and each column has others written like it."""
-    others = [cells for _, cells in found if cells != numbers]
+    others = [cells for _, cells in rows if cells != numbers]
     return len(numbers) < _LONG_COUNT and all(
-        not column or any(cell.strip().isdigit() == own.strip().isdigit() for cell in column)
-        for own, *column in zip(numbers, *others, strict=False)
+        not column
+        or any(cell.strip().isdigit() == number_text.strip().isdigit() for cell in column)
+        for number_text, *column in zip(numbers, *others, strict=False)
     )
 
 
@@ -133,44 +136,44 @@ def _list_names(cells: Sequence[str]) -> list[str]:
     return sorted(filter(None, (cell.lstrip("\ufeff#%/ ").strip('"') for cell in _tidy(cells))))
 
 
-def _drop_repetitions(found: list[Record]) -> list[Record]:
+def _drop_repetitions(rows: list[Record]) -> list[Record]:
     """Return the records without the copies of a first line that may be a header."""
-    first = found[0][1]
+    first = rows[0][1]
     if any(map(is_number, first)):
-        return found
-    rest = [record for record in found[2:] if _list_names(record[1]) != _list_names(first)]
+        return rows
+    rest = [record for record in rows[2:] if _list_names(record[1]) != _list_names(first)]
     has_numbers = any(is_number(cell) for _, cells in rest for cell in cells)
     # Among words alone, a line that is as common as the others is a sample.
-    commonest = max(Counter(cells[-1] for _, cells in found[1:2] + rest).values(), default=0)
-    return found[:2] + rest if has_numbers or len(found) - len(rest) - 1 < commonest else found
+    commonest = max(Counter(cells[-1] for _, cells in rows[1:2] + rest).values(), default=0)
+    return rows[:2] + rest if has_numbers or len(rows) - len(rest) - 1 < commonest else rows
 
 
 def _tidy(cells: Sequence[str]) -> tuple[str, ...]:
     return tuple(" ".join(cell.split()) for cell in cells)
 
 
-def _count_titles(found: Sequence[Record], width: int) -> int:
+def _count_titles(rows: Sequence[Record], width: int) -> int:
     """Count the title records above the table."""
     if width < 2:
         return 0
-    for place, (_, cells) in enumerate(found[:-1]):
+    for index, (_, cells) in enumerate(rows[:-1]):
         full = [cell for cell in cells if cell.strip()]
         short = len(full) == 1 < width - 1 or len(cells) < width - 1 or len(cells) == 1
         if not short or any(map(is_number, full)):
-            return place
+            return index
     return 0
 
 
-def _find_text_rows(found: Sequence[Record], width: int) -> list[Record]:
+def _find_text_rows(table_rows: Sequence[Record], width: int) -> list[Record]:
     """Return the leading records that have text in otherwise numeric columns."""
-    below = [cells for _, cells in found[2:] if len(cells) >= width]
+    below = [cells for _, cells in table_rows[2:] if len(cells) >= width]
     columns = [
         j
         for j in range(width)
         if below and 2 * sum(is_number(cells[j]) for cells in below) > len(below)
     ]
     rows = []
-    for line, cells in found:
+    for line, cells in table_rows:
         given = [cells[j] for j in columns if j < len(cells) and not is_missing(cells[j])]
         if not given or any(map(is_number, cells)):
             break
@@ -180,14 +183,14 @@ def _find_text_rows(found: Sequence[Record], width: int) -> list[Record]:
 
 def _is_header(
     name: str,
-    found: Sequence[Record],
+    rows: Sequence[Record],
     width: int,
     notes: list[str],
     search: Callable[[str], Iterable[Record]],
 ) -> bool:
     """Return whether the first record is a header, by comparing its cell types with the rest."""
-    line, first = found[0][0], found[0][1][:width]
-    rest = [cells for _, cells in found[1:] if len(cells) >= width]
+    line, first = rows[0][0], rows[0][1][:width]
+    rest = [cells for _, cells in rows[1:] if len(cells) >= width]
     numbers = [is_number(cell) for cell in first]
     named = [j for j, cell in enumerate(first) if not numbers[j] and not is_missing(cell)]
     if not rest:
@@ -216,7 +219,7 @@ def _is_header(
         for j in named:
             word = first[j].strip()
             # A rare class may recur only far below the first records.
-            later = (cells for at, cells in chain(found, search(word)) if at > line)
+            later = (cells for at, cells in chain(rows, search(word)) if at > line)
             if not below[j] or any(j < len(cells) and cells[j].strip() == word for cells in later):
                 return False
         # The name may also be a class with one sample, or the sample's own name.
@@ -235,16 +238,18 @@ def _is_header(
 
 def _are_unlike_values(first: Sequence[str], below: Sequence[Sequence[str]]) -> bool:
     """Return whether the numbers of a line are ascending years, or all far from their columns."""
-    places = [j for j, cell in enumerate(first) if is_number(cell)]
-    years = [first[j].strip() for j in places]
+    indices = [j for j, cell in enumerate(first) if is_number(cell)]
+    years = [first[j].strip() for j in indices]
     if len(years) > 1 and all(map(_YEAR.fullmatch, years)) and years == sorted(set(years)):
         return True
-    for j in places:
-        own, *values = (number(cell) or number(cell, ",") or 0.0 for cell in (first[j], *below[j]))
+    for j in indices:
+        first_value, *values = (
+            number(cell) or number(cell, ",") or 0.0 for cell in (first[j], *below[j])
+        )
         if len(values) < _LONG_COUNT:
             return False
         span = max(values) - min(values)
-        if min(values) - span <= own <= max(values) + span:
+        if min(values) - span <= first_value <= max(values) + span:
             return False
     return True
 

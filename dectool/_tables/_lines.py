@@ -153,22 +153,22 @@ def find_delimiter(lines: Sequence[str], name: str) -> str:
     best, chosen = 0.0, ","
     for delimiter in DELIMITERS:
         try:
-            found = [c for _, c in itertools.islice(records(lines, delimiter, name), COMPARED)]
+            rows = [c for _, c in itertools.islice(records(lines, delimiter, name), COMPARED)]
         except DataError:
             continue
-        if not found:
+        if not rows:
             break
-        width = Counter(map(len, found)).most_common(1)[0][0]
+        width = Counter(map(len, rows)).most_common(1)[0][0]
         if width < 2:
             continue
-        alike = [cells for cells in found if len(cells) == width]
+        alike = [cells for cells in rows if len(cells) == width]
         cells = [cell for record in (alike[1:] or alike) for cell in record if cell.strip()]
         numbers = sum(map(is_quantity, cells)) / max(len(cells), 1)
         # "red;0,5" must be split at the semicolon, not into "red;0" and "5".
         whole = sum(not _STRONG & set(cell) for cell in cells) / max(len(cells), 1)
         if delimiter == " " and all(map(_has_other_delimiter, alike)):
             continue
-        score = len(alike) / len(found) * (0.1 + numbers) * whole
+        score = len(alike) / len(rows) * (0.1 + numbers) * whole
         # Near ties go to the delimiter that comes first in DELIMITERS.
         if score > best * 1.001:
             best, chosen = score, delimiter

@@ -32,10 +32,10 @@ def sort_marks(
         >>> sort_marks(["+", "-", "?"], (), None), sort_marks(["flu", "None"], (), None)
         (({'?'}, set()), (set(), {'None'}))
     """
-    found = {*cells, *known}
-    listed = found & {"", *(na_values or ())}
-    marks = set(filter(is_missing, found)) - listed - {*known} - find_signs(found)
-    names = found - listed - marks
+    words = {*cells, *known}
+    listed = words & {"", *(na_values or ())}
+    marks = set(filter(is_missing, words)) - listed - {*known} - find_signs(words)
+    names = words - listed - marks
     has_codes = any(map(_CODE.fullmatch, names))
     doubtful = {mark for mark in marks if _WORDS.fullmatch(mark) or (has_codes and mark == "NA")}
     truths = {TRUTHS.get(name.lower()) for name in names}

@@ -112,7 +112,7 @@ def _read_in_bulk(
         if is_like.all(axis=1).any():
             return None
     known = list(names)
-    named = [[known[int(value)] for value in table[:, place]] for place in texts]
+    named = [[known[int(value)] for value in table[:, index]] for index in texts]
     in_order = list(numbers) == list(range(table.shape[1]))  # then no copy is needed
     return Columns(table if in_order else table[:, list(numbers)], named)
 
@@ -125,12 +125,12 @@ def _read_by_line(
     gaps: bool,
 ) -> Columns:
     blocks: list[NDArray[np.float64]] = []
-    named: dict[int, list[str]] = {place: [] for place in texts}
-    first_lines: dict[int, dict[str, int]] = {place: {} for place in texts}
+    named: dict[int, list[str]] = {index: [] for index in texts}
+    first_lines: dict[int, dict[str, int]] = {index: {} for index in texts}
     with source.text() as stream:
         lines = itertools.islice(stream, shape.skip, None)
-        found = records(lines, shape.delimiter, source.name, shape.skip)
-        while block := list(itertools.islice(found, _BLOCK)):
+        remaining = records(lines, shape.delimiter, source.name, shape.skip)
+        while block := list(itertools.islice(remaining, _BLOCK)):
             check_repetition(source.name, shape.names, block)
             for line, cells in block:
                 _check_width(source, shape, line, cells)
@@ -138,13 +138,13 @@ def _read_by_line(
             blocks.append(_parse_numbers(shape, block, numbers, gaps, faults))
             if faults:
                 raise _cell_error(source, shape, *min(faults))
-            for place, words in named.items():
+            for index, words in named.items():
                 for line, cells in block:
-                    word = sys.intern(unicodedata.normalize("NFC", cells[place].strip()))
-                    first_lines[place].setdefault(word, line)
+                    word = sys.intern(unicodedata.normalize("NFC", cells[index].strip()))
+                    first_lines[index].setdefault(word, line)
                     words.append(word)
-    for place, missing in _find_missing(source, shape, first_lines, texts, gaps).items():
-        named[place] = ["" if word in missing else word for word in named[place]]
+    for index, missing in _find_missing(source, shape, first_lines, texts, gaps).items():
+        named[index] = ["" if word in missing else word for word in named[index]]
     return Columns(np.concatenate(blocks), [*named.values()])
 
 
@@ -157,18 +157,18 @@ def _find_missing(
 ) -> dict[int, set[str]]:
     """Return the missing values of each text column, given the first line of each of its cells."""
     missing = {}
-    doubts = []
-    for place, lines in first_lines.items():
-        missing[place], doubtful = sort_marks(lines, known[place], shape.na_values)
-        doubts += [(lines[word], place, word) for word in doubtful]
+    ambiguous = []
+    for index, lines in first_lines.items():
+        missing[index], doubtful = sort_marks(lines, known[index], shape.na_values)
+        ambiguous += [(lines[word], index, word) for word in doubtful]
     faults = [
         (first_lines[j][word], j, word) for j in missing for word in missing[j] & {*first_lines[j]}
     ]
-    if doubts:
-        line, place, word = min(doubts)
-        sure = sorted({word for *_, word in faults} - {"", *(word for *_, word in doubts)})
+    if ambiguous:
+        line, index, word = min(ambiguous)
+        sure = sorted({word for *_, word in faults} - {"", *(word for *_, word in ambiguous)})
         raise DataError(
-            f"{source.name}, line {line}: {word!r} in {shape.column(place)} may be a name or a "
+            f"{source.name}, line {line}: {word!r} in {shape.column(index)} may be a name or a "
             f"missing value; pass na_values={sure} if it is a name, or na_values={[*sure, word]} "
             "if it is missing (--na-values)"
         )
@@ -200,10 +200,10 @@ def _parse_numbers(
     table = np.empty((len(block), len(numbers)))
     listed = shape.na_values or ()
     codes = set(map(number, listed)) - {None}  # -999 is also -999.0
-    for k, place in enumerate(numbers):
-        unit = shape.units[place]
+    for k, index in enumerate(numbers):
+        unit = shape.units[index]
         cells = [
-            record[place] if unit is None else unit.strip(record[place]) for _, record in block
+            record[index] if unit is None else unit.strip(record[index]) for _, record in block
         ]
         plain = None if listed else column(cells, shape.decimal)
         if plain is not None:
@@ -211,14 +211,14 @@ def _parse_numbers(
             continue
         for row, cell in enumerate(cells):
             value = number(cell, shape.decimal)
-            is_listed = block[row][1][place].strip() in listed or value in codes
+            is_listed = block[row][1][index].strip() in listed or value in codes
             if gaps and (is_listed or (value is None and is_missing(cell))):
                 value = math.nan
             elif is_listed:
-                faults.append((block[row][0], place, cell.strip(), _MISSING))
+                faults.append((block[row][0], index, cell.strip(), _MISSING))
                 break
             elif value is None or not math.isfinite(value):
-                faults.append((block[row][0], place, cell.strip(), _describe_invalid(cell)))
+                faults.append((block[row][0], index, cell.strip(), _describe_invalid(cell)))
                 break
             table[row, k] = value
     return table
@@ -233,10 +233,10 @@ def _describe_invalid(cell: str) -> str:
 
 
 def _cell_error(
-    source: Source, shape: Shape, line: int, place: int, cell: str, why: str
+    source: Source, shape: Shape, line: int, index: int, cell: str, why: str
 ) -> DataError:
     what = f"contains {cell!r}, {why}" if cell else "is empty"
-    is_text = shape.kinds[place] == "text"
+    is_text = shape.kinds[index] == "text"
     fix = f"write a {'name' if is_text else 'finite number'} there, or remove the line"
     if is_missing(cell) or why == _MISSING:
         fix += "; missing='drop' (--gaps drop) drops such lines"
@@ -244,4 +244,4 @@ def _cell_error(
             fix += ", and na_values=[] (--na-values '') reads it as a name"
     elif number(cell, "," if shape.decimal == "." else ".") is not None:
         fix += f"; the decimal mark of the other values is {shape.decimal!r}"
-    return DataError(f"{source.name}, line {line}: column {place + 1} {what}; {fix}")
+    return DataError(f"{source.name}, line {line}: column {index + 1} {what}; {fix}")

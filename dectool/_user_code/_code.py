@@ -175,11 +175,11 @@ def attributes_assigned_in(code: CodeType) -> frozenset[str]:
     starts = [
         (step.positions.lineno, step.positions.col_offset) for step in steps if step.positions
     ]
-    own = {start for start, step in zip(starts, steps, strict=True) if step.argval == "self"}
+    on_self = {start for start, step in zip(starts, steps, strict=True) if step.argval == "self"}
     return frozenset(
         step.argval
         for start, step in zip(starts, steps, strict=True)
-        if step.opname == "STORE_ATTR" and start not in own
+        if step.opname == "STORE_ATTR" and start not in on_self
     )
 
 

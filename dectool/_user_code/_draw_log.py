@@ -26,8 +26,8 @@ class _States(NamedTuple):
     def select_used(self) -> _States:
         """Return the states of those generators that have drawn since."""
         shared = {name: self.shared[name] for name in changed_since(self.shared)}
-        own = [(one, old) for one, old in self.own if _freeze(_get_state(one)) != _freeze(old)]
-        return _States(shared, own)
+        private = [(one, old) for one, old in self.own if _freeze(_get_state(one)) != _freeze(old)]
+        return _States(shared, private)
 
 
 def _read_states(generators: list[Any]) -> _States:

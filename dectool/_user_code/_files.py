@@ -144,8 +144,8 @@ class ReadFiles:
     def _drop_guards(self) -> None:
         """Forget the tests of paths that the block has created or removed, also outside Python."""
         while self._tests:
-            test, (found, code, line) = self._tests.popitem()
-            if digest_test(test) != found:
+            test, (digest, code, line) = self._tests.popitem()
+            if digest_test(test) != digest:
                 self._skip(test)
                 forget_input(test)
                 _guards.add((test, code, line))
@@ -246,9 +246,9 @@ class ReadFiles:
             self.is_partial = True
             return
         self._test_count += 1
-        self.digests[test] = found = digest_test(test)
-        self._tests[test] = found, *line
-        note_input(test, found)
+        self.digests[test] = digest = digest_test(test)
+        self._tests[test] = digest, *line
+        note_input(test, digest)
 
     def _skip(self, path: str) -> None:
         self.digests.pop(path, None)

@@ -81,13 +81,13 @@ class _FunctionSpec(NamedTuple):
 
 def find_loaded() -> dict[str, Any]:
     """Return the specs of the user's own modules by name; a reload replaces them."""
-    return {name: module.__spec__ for name, module in _own_modules()}
+    return {name: module.__spec__ for name, module in _user_modules()}
 
 
 def changes(among: Collection[str]) -> dict[QualifiedName, Any]:
     """Return the settings and functions of some modules that differ from their files."""
     changed: dict[QualifiedName, Any] = {}
-    for name, module in _own_modules(among):
+    for name, module in _user_modules(among):
         file = _read_source(str(module.__file__))
         if file is None:
             continue
@@ -103,7 +103,7 @@ def list_mentioned(module: ModuleType) -> frozenset[str]:
     return file.names if file else frozenset()
 
 
-def _own_modules(among: Collection[str] | None = None) -> Iterator[tuple[str, ModuleType]]:
+def _user_modules(among: Collection[str] | None = None) -> Iterator[tuple[str, ModuleType]]:
     """Yield the name and module of each imported source file of the user.
 
     Python's modules, installed packages, dectool and ``__main__`` are left out. Those with a spec
@@ -176,8 +176,8 @@ def _differs(
 
 def _describe_change(value: Any, module_name: str) -> Any:
     """Return a value, or the spec of a function of the module itself that is no closure."""
-    is_own_function = isinstance(value, FunctionType) and value.__module__ == module_name
-    if not is_own_function or value.__closure__:
+    is_defined_here = isinstance(value, FunctionType) and value.__module__ == module_name
+    if not is_defined_here or value.__closure__:
         return value
     code = marshal.dumps(value.__code__)
     return _FunctionSpec(code, value.__name__, value.__defaults__, value.__kwdefaults__)

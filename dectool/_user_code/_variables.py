@@ -22,7 +22,7 @@ from dectool._user_code._inputs import ABSENT
 from dectool._user_code._lru_cache import Entry
 from dectool._user_code._modules import changes, find_loaded, list_mentioned
 from dectool._user_code._mutable_parts import find_fields, list_definition, list_state
-from dectool._user_code.hashing._digest import Digest, Place, locate
+from dectool._user_code.hashing._digest import Digest, Location, locate
 from dectool._user_code.hashing._hashing import is_users
 from dectool._user_code.hashing._imports import (
     add_imported_files,
@@ -36,9 +36,9 @@ _OWN_SCOPE = frozenset({"globals", "eval", "exec"})
 """With these, it can read any variable of its own module."""
 _UNRESOLVED = getattr(types, "LazyImportType", None)
 
-_imported: dict[Place, str] = {}
+_imported: dict[Location, str] = {}
 """On a rank, the hashes as its imports have left them; its programs may change the values."""
-_opened: set[Place] = set()
+_opened: set[Location] = set()
 """On a rank, the records that are hashed field by field."""
 
 
@@ -47,18 +47,18 @@ class Changes(NamedTuple):
 
     Attributes:
         values: The new values.
-        deleted: The places that must be empty.
-        kept: By id, the places of objects of which the process must use its own, such as a lock.
+        deleted: The locations that must be empty.
+        kept: By id, the locations of objects of which the process must use its own, such as a lock.
         modules: The names of the user's modules.
         imports: The modules to import first, since one may change another.
         subclasses: Classes that the job finds only through their bases.
-        caches: Cached functions or their places, and the results that they must hold.
+        caches: Cached functions or their locations, and the results that they must hold.
         version: Rises if results that were cached in earlier jobs, or by an import, are outdated.
     """
 
-    values: dict[Place, Any]
-    deleted: list[Place]
-    kept: dict[int, Place]
+    values: dict[Location, Any]
+    deleted: list[Location]
+    kept: dict[int, Location]
     modules: Container[str]
     imports: Collection[str] = ()
     subclasses: Sequence[type] = ()
@@ -68,7 +68,7 @@ class Changes(NamedTuple):
 
 @final
 class Variables:
-    """The variables that a job reaches in this process; every doubt counts as a use.
+    """The variables that a job reaches in this process; uncertain uses are included.
 
     Args:
         job: A program with its arguments, or any other value.
@@ -78,24 +78,24 @@ class Variables:
     Attributes:
         modules: The names of the user's modules that another process can import.
         roots: The names of module-level variables, of which some may have been deleted.
-        values: The value in each of those places, and in the places below them.
+        values: The value in each of those locations, and in the locations below them.
         digests: Likewise, the hashes.
         used: The roots that the code of the job may read.
-        edited: The places whose values differ from the constants in their source files.
+        edited: The locations whose values differ from the constants in their source files.
         code: By id, the user's functions, classes and modules that the job reaches.
         names: The names and strings in that code.
     """
 
     def __init__(
-        self, job: Any, *, everywhere: bool = False, opened: Container[Place] = ()
+        self, job: Any, *, everywhere: bool = False, opened: Container[Location] = ()
     ) -> None:
         self._opened = opened
         loaded = find_loaded()
         packages = set(filter(_can_import, {name.partition(".")[0] for name in loaded}))
         self.modules = frozenset(name for name in loaded if name.partition(".")[0] in packages)
-        self.roots: set[Place] = set()
-        self.values: dict[Place, Any] = {}
-        self.digests: dict[Place, Digest] = {}
+        self.roots: set[Location] = set()
+        self.values: dict[Location, Any] = {}
+        self.digests: dict[Location, Digest] = {}
         self.names: set[str] = set()
         self._held: set[str] = set()
         self.code: dict[int, Any] = {}
@@ -107,9 +107,9 @@ class Variables:
         self.used = set(self.roots)
         named = self._held | {module for module, _ in self.roots}
         self.edited = set(changes(self.modules if everywhere else self.modules & named))
-        self.add(place[:2] for place in self.edited)
+        self.add(location[:2] for location in self.edited)
 
-    def add(self, roots: Iterable[Place]) -> None:
+    def add(self, roots: Iterable[Location]) -> None:
         """Include some module-level variables, and all that they reach."""
         new = set(roots)
         while True:
@@ -121,37 +121,46 @@ class Variables:
             if not (new or self._pending):
                 return
             self.roots |= new
-            for place, value, digest in _list_places(new, self.modules, self._opened):
-                self.values[place] = value
-                self.digests[place] = digest
+            for location, value, digest in _list_locations(new, self.modules, self._opened):
+                self.values[location] = value
+                self.digests[location] = digest
                 self._pending += digest.code
 
-    def can_send(self, place: Place, kept: Container[int] = ()) -> bool:
+    def can_send(self, location: Location, kept: Container[int] = ()) -> bool:
         """Return whether a value has nothing that belongs to this process, except for ``kept``."""
-        return all(id(part) in kept for part in self.digests[place].local)
+        return all(id(part) in kept for part in self.digests[location].local)
 
-    def find_kept(self, changed: Container[Place]) -> dict[int, Place]:
-        """Return the places of the unchanged objects of which a copy would not do, by id."""
+    def find_kept(self, changed: Container[Location]) -> dict[int, Location]:
+        """Return the locations of the unchanged objects of which a copy would not do, by id."""
         return {
-            id(value): place
-            for place, value in self.values.items()
-            if len(place) == 2 and place not in changed
-            if type(value) in (object, FunctionType, _lru_cache_wrapper) or not self.can_send(place)
+            id(value): location
+            for location, value in self.values.items()
+            if len(location) == 2 and location not in changed
+            if type(value) in (object, FunctionType, _lru_cache_wrapper)
+            or not self.can_send(location)
         }
 
-    def select(self, changed: Collection[Place], own: Container[Place] = ()) -> Changes:
-        """Return the changes of some places; those in ``own`` differ between processes, and stay.
+    def select(self, changed: Collection[Location], per_rank: Container[Location] = ()) -> Changes:
+        """Return the changes of some locations; those in ``per_rank`` stay local to a process.
 
         Variables that share objects with a changed one are sent too, so that they still do.
         """
         sent = self.values.keys() & changed
-        others = {place for place in self.values if place not in own and self.can_send(place)}
+        others = {
+            location
+            for location in self.values
+            if location not in per_rank and self.can_send(location)
+        }
         new = set(sent)
         while new:
-            shared = {identity for place in new for identity in self.digests[place].mutable}
-            new = {place for place in others - sent if shared & self.digests[place].mutable.keys()}
+            shared = {identity for location in new for identity in self.digests[location].mutable}
+            new = {
+                location
+                for location in others - sent
+                if shared & self.digests[location].mutable.keys()
+            }
             sent |= new
-        values = {place: self.values[place] for place in sorted(sent)}
+        values = {location: self.values[location] for location in sorted(sent)}
         deleted = sorted({*changed} - sent)
         imports = {root[0] for root in self.roots}
         # The others are defined by these imports.
@@ -171,13 +180,13 @@ class Variables:
                     self._subclasses[id(kind)] = kind
                     self._follow(kind)
 
-    def _list_named(self, value: Any) -> Iterator[Place]:
+    def _list_named(self, value: Any) -> Iterator[Location]:
         """Yield the variables that a function or a class of the user's names, and its own."""
         if id(value) in self.code:
             return
         self.code[id(value)] = value
-        if place := locate(value, self.modules):
-            yield place[:2]
+        if location := locate(value, self.modules):
+            yield location[:2]
         if isinstance(value, ModuleType):
             self._held.add(value.__name__)
         elif isinstance(value, FunctionType):
@@ -207,7 +216,7 @@ class Variables:
             constants = (value for part in list_codes(whole) for value in part.co_consts)
             self.names.update(value for value in constants if type(value) is str)
 
-    def _list_attributes(self) -> Iterator[Place]:
+    def _list_attributes(self) -> Iterator[Location]:
         """Yield the variables that the code may read as attributes of modules."""
         # A string may be an argument of import_module.
         self._held |= self.names & self.modules
@@ -238,20 +247,23 @@ def import_modules(names: Iterable[str]) -> set[str]:
 
 
 def digest_roots(
-    roots: set[Place], modules: Container[str], opened: set[Place]
-) -> dict[Place, str]:
+    roots: set[Location], modules: Container[str], opened: set[Location]
+) -> dict[Location, str]:
     """Import some of the user's ``modules``; return the hashes of all roots that were asked for.
 
-    The result has the place ``(name,)`` for each module that could be imported.
+    The result has the location ``(name,)`` for each module that could be imported.
     """
 
-    def digest(some: Iterable[Place]) -> dict[Place, str]:
-        return {place: found.text for place, _, found in _list_places(some, modules, opened)}
+    def digest(some: Iterable[Location]) -> dict[Location, str]:
+        return {
+            location: variable_digest.text
+            for location, _, variable_digest in _list_locations(some, modules, opened)
+        }
 
-    outdated = {place[:2] for place in opened - _opened}
+    outdated = {location[:2] for location in opened - _opened}
     _opened.update(opened)
     roots = roots | outdated
-    known = {place[:2] for place in _imported if len(place) > 1} - outdated
+    known = {location[:2] for location in _imported if len(location) > 1} - outdated
     names = {root[0] for root in roots}
     # A new module may change the variables of an earlier one.
     watched = known if names - sys.modules.keys() else set()
@@ -263,13 +275,13 @@ def digest_roots(
     return _imported
 
 
-def read_variable(place: Place) -> Any:
-    """Return the value in a place, after importing its module."""
+def read_variable(location: Location) -> Any:
+    """Return the value in a location, after importing its module."""
 
     def read(owner: Any, name: str) -> Any:
         return owner[name] if type(owner) is dict else getattr(owner, name)
 
-    return reduce(read, place[1:], importlib.import_module(place[0]))
+    return reduce(read, location[1:], importlib.import_module(location[0]))
 
 
 def _can_import(package: str) -> bool:
@@ -288,30 +300,32 @@ def _list_resolved(scope: dict[str, Any]) -> set[str]:
     return {name for name in scope if name[:2] != "__" and type(scope[name]) is not _UNRESOLVED}
 
 
-def _list_places(
-    roots: Iterable[Place], modules: Container[str], opened: Container[Place]
-) -> Iterator[tuple[Place, Any, Digest]]:
-    """Yield the place, value and hash of some module-level variables, and of their parts.
+def _list_locations(
+    roots: Iterable[Location], modules: Container[str], opened: Container[Location]
+) -> Iterator[tuple[Location, Any, Digest]]:
+    """Yield the location, value and hash of some module-level variables, and of their parts.
 
     The hash of a mutable value covers its other names in the module.
     """
-    found: list[tuple[Place, Any]] = [
+    pending: list[tuple[Location, Any]] = [
         ((module, name), getattr(sys.modules[module], name))  # it resolves a lazy import
         for module, name in sorted(roots)
         if name in vars(sys.modules[module])
     ]
-    for place, value in found:
-        parts = find_fields(value) if place in opened else None
+    for location, value in pending:
+        parts = find_fields(value) if location in opened else None
         if parts is None:
             digest = Digest(value, modules)
-            parts = list_definition(value) if locate(value, modules) == place else list_state(value)
+            parts = (
+                list_definition(value) if locate(value, modules) == location else list_state(value)
+            )
         else:
             digest = Digest(type(value), modules)
             digest.local.append(value)
             digest.mutable[id(value)] = value
         is_data = id(value) in digest.mutable or (digest.has_arrays and not callable(value))
-        if is_data and len(place) == 2:
-            scope = vars(sys.modules[place[0]])
+        if is_data and len(location) == 2:
+            scope = vars(sys.modules[location[0]])
             digest.text += ",".join(sorted(name for name in scope if scope[name] is value))
-        yield place, value, digest
-        found += [((*place, name), part) for name, part in parts.items()]
+        yield location, value, digest
+        pending += [((*location, name), part) for name, part in parts.items()]

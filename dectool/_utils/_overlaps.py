@@ -86,7 +86,7 @@ def is_strided(value: Any) -> bool:
 def find_overlaps(values: Iterable[Any]) -> dict[int, tuple[MemoryRange, View]]:
     """Locate, by id, those values in which a write to another would show, and these others.
 
-    The blocks are the values' own memory, and valid while the values live.
+    The blocks are views of the values' memory, and valid while the values live.
 
     Example:
         >>> x = np.zeros(6)
@@ -94,7 +94,7 @@ def find_overlaps(values: Iterable[Any]) -> dict[int, tuple[MemoryRange, View]]:
         (0, 2)
     """
     unique = {id(value): value for value in values if is_strided(value) and value.nbytes}
-    found = {}
+    overlaps = {}
     for group in _group_by_address(unique.values()):
         if (
             len(group) > 1
@@ -115,8 +115,8 @@ def find_overlaps(values: Iterable[Any]) -> dict[int, tuple[MemoryRange, View]]:
                     layout.flags.writeable,
                     getattr(value, "requires_grad", False),
                 )
-                found[id(value)] = block, view
-    return found
+                overlaps[id(value)] = block, view
+    return overlaps
 
 
 def _group_by_address(values: Iterable[Any]) -> list[list[_Extent]]:

@@ -211,7 +211,7 @@ def before_compiling(callback: Callable[[], None]) -> Iterator[None]:
             callback_handler.remove_start_callback(start)
 
 
-def get_own_buffers(layer: torch.nn.Module) -> dict[str, Any]:
+def get_direct_buffers(layer: torch.nn.Module) -> dict[str, Any]:
     """Return the buffers that a layer has registered, including those that are ``None``."""
     return layer._buffers
 

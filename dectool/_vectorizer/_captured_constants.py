@@ -28,7 +28,7 @@ _MOST_BYTES = 1 << 25
 _LOOPHOLES = frozenset({"base", "flags", "setflags"})
 
 
-def find_held_data(code: Any, size: int) -> HeldData | None:
+def find_captured_data(code: Any, size: int) -> CapturedData | None:
     """Return the data of some code for ``size`` ranks; ``None`` if a guard cannot cover it."""
     reached = find_reachable(code)
     if (found := find_data(reached)) is None:
@@ -49,7 +49,7 @@ def find_held_data(code: Any, size: int) -> HeldData | None:
     # A view can become writable only after its base.
     writable.sort(key=lambda array: not array.flags.owndata)
     # ufunc.at ignores the read-only flag.
-    return HeldData(reached, writable, Contents(writable if "at" in names else [], containers))
+    return CapturedData(reached, writable, Contents(writable if "at" in names else [], containers))
 
 
 @final
@@ -92,8 +92,8 @@ class Contents:
 
 
 @final
-class HeldData:
-    """The result of :func:`find_held_data`."""
+class CapturedData:
+    """The result of :func:`find_captured_data`."""
 
     def __init__(self, reached: list[Any], arrays: list[Any], unprotected: Contents) -> None:
         self._arrays = arrays

@@ -48,9 +48,9 @@ class Rounding:
         copied = array.astype(np.promote_types(dtype, np.float32))
         return (kind, array.shape, array.dtype), Rounded(copied.reshape(-1))
 
-    def compare(self, own: Rounded, batched: Rounded, finding: str) -> None:
+    def compare(self, per_rank: Rounded, batched: Rounded, finding: str) -> None:
         """Start to compare two values of one shape; :meth:`confirm` raises the finding."""
-        a, b = own.values, batched.values
+        a, b = per_rank.values, batched.values
         if is_device_array(a) != is_device_array(b):
             a, b = map(self._device.upload, (a, b))
         self._norms += [np.linalg.norm(vector, 1) for vector in (a, b, a - b)]
@@ -60,9 +60,9 @@ class Rounding:
         """Raise a :class:`Mismatch` if any values have differed; this waits for the GPU."""
         if not self._findings:
             return
-        own, batched, apart = np.reshape(download_all(self._norms), (-1, 3)).T
+        per_rank, batched, apart = np.reshape(download_all(self._norms), (-1, 3)).T
         agree = apart <= self._epsilon**_DIGITS * batched
-        agree |= ~(np.isfinite(own) | np.isfinite(batched))
+        agree |= ~(np.isfinite(per_rank) | np.isfinite(batched))
         if not agree.all():
             raise Mismatch(self._findings[agree.argmin()])
         self._findings.clear()

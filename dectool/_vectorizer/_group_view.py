@@ -111,17 +111,17 @@ class Services:
         )
         return Opaque(result) if name in NON_BLOCKING else result
 
-    def draw_shared(self, purpose: str, place: int, method: str, args: Any, options: Any) -> Any:
-        """Return each run's result of the draw at some place in this step; it is made once."""
+    def draw_shared(self, purpose: str, index: int, method: str, args: Any, options: Any) -> Any:
+        """Return each run's result of the draw at some position in this step; it is made once."""
         call = _describe((method, args, sorted(options.items())))
-        if (purpose, place) not in self._drawn:
+        if (purpose, index) not in self._drawn:
             generators = self.clock.list_shared(purpose, None)
             try:
                 drawn = [getattr(rng, method)(*args, **options) for rng in generators]
             except Exception as error:
                 raise NotVectorized(f"raises {error!r}") from error
-            self._drawn[purpose, place] = call, drawn
-        first, results = self._drawn[purpose, place]
+            self._drawn[purpose, index] = call, drawn
+        first, results = self._drawn[purpose, index]
         if first != call:
             raise NotVectorized("draws unequally from a shared generator")
         return results
@@ -266,9 +266,9 @@ class GroupCommunicator:
         return self._group.once("rng", draw)
 
     def _draw_shared(self, purpose: str, method: str, args: Any, options: Any) -> Any:
-        place = self._group.shared_draws.get(purpose, 0)
-        results = self._services.draw_shared(purpose, place, method, args, options)
-        self._group.shared_draws[purpose] = place + 1
+        index = self._group.shared_draws.get(purpose, 0)
+        results = self._services.draw_shared(purpose, index, method, args, options)
+        self._group.shared_draws[purpose] = index + 1
         return self._by_run(results)
 
     def _by_run(self, results: list[Any]) -> Any:
@@ -393,6 +393,8 @@ class GroupOracle:
         V = stacked(v)
         if type(step) is not Batched:
             return Batched(self._oracle.prox_regularizer(V, step))
-        places = group_by(range(len(V)), list_by_rank(step, len(V)).__getitem__)
-        parts = [self._oracle.prox_regularizer(V[rows], own) for own, rows in places.items()]
-        return Batched(np.concatenate(parts)[np.concatenate([*places.values()]).argsort()])
+        by_step = group_by(range(len(V)), list_by_rank(step, len(V)).__getitem__)
+        parts = [
+            self._oracle.prox_regularizer(V[rows], step_size) for step_size, rows in by_step.items()
+        ]
+        return Batched(np.concatenate(parts)[np.concatenate([*by_step.values()]).argsort()])

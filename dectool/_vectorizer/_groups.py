@@ -6,7 +6,7 @@ A step starts with all ranks. Where they disagree, at an ``if``, a length or a t
 dropped, and each part of the group calls the step again, on a copy of its state. The answers to
 its earlier calls come from a log, so no message, gradient or draw is repeated. Each group runs in a
 greenlet, and the groups meet at every operation, and wherever they make the same call of the
-oracle. The code must have no side effects; see :class:`HeldData`.
+oracle. The code must have no side effects; see :class:`CapturedData`.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from typing import Any, NamedTuple, final
 import greenlet
 import numpy as np
 
-from dectool._batched._graph_breaks import STOPS, TALLY, NotVectorized, Tally
+from dectool._batched._graph_breaks import GRAPH_BREAKS, TALLY, NotVectorized, Tally
 from dectool._batched._rank_objects import take_rows
 from dectool._batched._values import Batched
 from dectool._utils._greenlets import create_greenlet
 from dectool._utils._grouping import group_by
 from dectool._vectorizer._budget import Budget
 from dectool._vectorizer._by_rank import DataByRank
-from dectool._vectorizer._captured_constants import HeldData
+from dectool._vectorizer._captured_constants import CapturedData
 from dectool._vectorizer._group_view import (
     ORACLE,
     GroupCommunicator,
@@ -59,7 +59,7 @@ class Groups:
     Args:
         services: Answers the calls.
         data: The variables that are replaced during a step.
-        held: The data of the code.
+        captured: The data of the code.
         budget: Decides whether groups are worth their cost.
         spot: Records the calls that it checks.
         divides_lookups: Whether the ranks divide at a lookup or a conversion too.
@@ -69,7 +69,7 @@ class Groups:
         self,
         services: Services,
         data: DataByRank,
-        held: HeldData,
+        captured: CapturedData,
         budget: Budget,
         spot: SpotCheck,
         *,
@@ -77,7 +77,7 @@ class Groups:
     ) -> None:
         self._services = services
         self._data = data
-        self._held = held
+        self._captured = captured
         self._budget = budget
         self._spot = spot
         self._divides_lookups = divides_lookups
@@ -189,8 +189,8 @@ class Groups:
         TALLY.set(group.tally)
         try:
             block: RowColumns = run_vectorized(call, len(group.rows))
-        except NotVectorized as stop:
-            return stop
+        except NotVectorized as graph_break:
+            return graph_break
         return block
 
     def _store_state(self, state: Any, rows: IndexArray) -> RowColumns:
@@ -202,28 +202,30 @@ class Groups:
         """
         block = RowColumns(state, rows)
         containers = block.protect_aliases()
-        if len({*map(id, containers)}) < len(containers) or any(map(self._held.holds, containers)):
+        if len({*map(id, containers)}) < len(containers) or any(
+            map(self._captured.holds, containers)
+        ):
             raise NotVectorized("keeps a container that other variables refer to")
         if Opaque in (type(getattr(column, "value", None)) for column in block.columns):
             raise NotVectorized("keeps a payload")
         return block
 
-    def _divide(self, group: Group, stop: NotVectorized) -> list[Group]:
-        """Return the parts of a group that has stopped, or raise the stop."""
-        is_curable = stop.cure != "groups" and not self._divides_lookups
-        if stop.keys is None or is_curable or len(stop.keys) != len(group.rows):
-            raise stop
-        parts = _partition(stop.keys)
-        self._division = stop
+    def _divide(self, group: Group, graph_break: NotVectorized) -> list[Group]:
+        """Return the parts of a group that has hit a graph break, or raise it."""
+        has_fallback = graph_break.fallback != "groups" and not self._divides_lookups
+        if graph_break.keys is None or has_fallback or len(graph_break.keys) != len(group.rows):
+            raise graph_break
+        parts = _partition(graph_break.keys)
+        self._division = graph_break
         if len(parts) < 2 or not self._budget.add_division(len(parts), group.answers, group.tally):
-            stop.cure = ""
-            raise stop
-        rows = [group.rows[own] for own in parts]
-        if type(stop.keys[0]) is int and stop.cure == "groups":
+            graph_break.fallback = ""
+            raise graph_break
+        rows = [group.rows[part] for part in parts]
+        if type(graph_break.keys[0]) is int and graph_break.fallback == "groups":
             self._has_steady_lengths &= not self._starts_divided
             is_steady = self._has_steady_lengths and len(group.rows) == len(self._every)
             self._by_length = (self._services.comm._topology, rows) if is_steady else (None, [])
-        return [Group(self._services, group.block, own, [*group.log]) for own in rows]
+        return [Group(self._services, group.block, part, [*group.log]) for part in rows]
 
     def _serve(self, waiting: list[tuple[Group, _Call]]) -> list[Group]:
         """Answer the groups at one call of the oracle, or else all; take them off the list."""
@@ -249,8 +251,8 @@ class Groups:
         try:
             with CALLERS.set([caller.greenlet for caller, _ in chosen]):
                 answer = self._answer(request, rows, value)
-        except NotVectorized as stop:
-            group.greenlet.throw(stop)  # its traceback then has the line of the call
+        except NotVectorized as graph_break:
+            group.greenlet.throw(graph_break)  # its traceback then has the line of the call
             raise
         served = [group for group, _ in chosen]
         waiting[:] = [entry for entry in waiting if entry[0] not in served]
@@ -264,8 +266,8 @@ class Groups:
 
         try:
             block: RowColumns = self._data.call_plainly(run_vectorized, answer, len(rows))
-        except NotVectorized as stop:
-            stop.cure = ""
+        except NotVectorized as graph_break:
+            graph_break.fallback = ""
             raise
         return block
 
@@ -283,7 +285,7 @@ def _count_rows(calls: list[tuple[Group, _Call]]) -> int:
 
 
 def _partition(keys: Sequence[Any]) -> list[Any]:
-    """Return the places of each distinct key."""
+    """Return the indices of each distinct key."""
     if type(keys[0]) is bool:
         mask = np.array(keys)
         return [mask.nonzero()[0], (~mask).nonzero()[0]]
@@ -334,17 +336,17 @@ class Group:
         if self._is_new():
             try:
                 self.log.append((name, RowColumns(action(), self.rows)))
-            except NotVectorized as stop:  # the action may have had its effect
-                stop.keys = None
-                stop.cure = ""
+            except NotVectorized as graph_break:  # the action may have had its effect
+                graph_break.keys = None
+                graph_break.fallback = ""
                 raise
             except Exception as error:
                 raise NotVectorized(f"raises {error!r} on some rank") from error
         return self._read(name)
 
     def _is_new(self) -> bool:
-        if stops := STOPS.get():  # a handler has caught it
-            raise stops[0]
+        if graph_breaks := GRAPH_BREAKS.get():  # a handler has caught it
+            raise graph_breaks[0]
         return self.answers == len(self.log)
 
     def _read(self, name: str) -> Any:

@@ -71,19 +71,19 @@ class IdleRows:
             self._check_overlaps(new)
         try:
             return self._select(is_idle, new, old) if is_idle.any() else new
-        except NotVectorized as stop:
-            explain_mixed_numbers(stop, old)
+        except NotVectorized as graph_break:
+            explain_mixed_numbers(graph_break, old)
             raise
 
     def _check_overlaps(self, new: Any) -> None:
         """Decline a write to a field that has shared memory, since a selection parts arrays."""
-        before = [(name, own) for name, own, _ in self._arrays]
+        before = [(name, array) for name, array, _ in self._arrays]
         self._shared |= {name for pair in _list_overlaps(before) for name in pair}
-        for name, own, kept in self._arrays:
-            if name in self._shared and own.tobytes() != kept.tobytes():
+        for name, array, kept in self._arrays:
+            if name in self._shared and array.tobytes() != kept.tobytes():
                 what = f"changes s.{name} in place, which has been one array with another"
                 raise NotVectorized(what, "give each field its own copy")
-        arrays = [(name, own) for name, own in before if name in self._shared]
+        arrays = [(name, array) for name, array in before if name in self._shared]
         arrays += [(name, _get_rows(leaf)) for name in new for leaf in list_leaves(new[name])]
         self._shared |= {name for pair in _list_overlaps(arrays) for name in pair}
 
@@ -128,7 +128,9 @@ def _select_batched(is_idle: Array, new: Any, old: Any) -> Any:
         return Batched(_where(is_idle, a, b))
     if type(a) is type(b) is Ragged and a.lengths is b.lengths and _are_alike(a.flat, b.flat):
         return Batched(Ragged(_where(is_idle[a.lengths.owners], a.flat, b.flat), a.lengths))
-    each = [kept if is_kept else own for is_kept, own, kept in zip(is_idle, a, b, strict=True)]
+    each = [
+        kept if is_kept else stepped for is_kept, stepped, kept in zip(is_idle, a, b, strict=True)
+    ]
     if not all(map(is_plain, each)):
         raise NotVectorized("keeps an object in its state while ranks are idle", "")
     return combine([copy.copy(value) for value in each])

@@ -123,8 +123,8 @@ class _JointClocks(Clocks):
 
     def count_messages(self, members: int) -> Any:
         """Return the number of messages that each member has sent, (members,)."""
-        own = self.to_neighbors.by_rank.reshape(members, -1).sum(axis=1)
-        return own + (self.messages - own.sum()) // members
+        per_member = self.to_neighbors.by_rank.reshape(members, -1).sum(axis=1)
+        return per_member + (self.messages - per_member.sum()) // members
 
 
 @final
@@ -158,7 +158,9 @@ class _JointClock(RowsClock):
 
     def shared_rng(self, purpose: str, number: int | None = None) -> Any:
         if self.seed == _NO_SEED:
-            raise NotVectorized("draws from the shared generators of several seeds", cure="groups")
+            raise NotVectorized(
+                "draws from the shared generators of several seeds", fallback="groups"
+            )
         return super().shared_rng(purpose, number)
 
     def list_shared(self, purpose: str, number: int | None) -> list[np.random.Generator]:

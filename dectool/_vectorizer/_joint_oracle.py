@@ -55,7 +55,7 @@ class JointOracle(Oracle):
             ranks: Any = SimpleNamespace(rank=problem.ranks, _clock=clock)
             oracle = _SeedOracle(ranks, problem, batch_size, sampler=sampler)
             rows = [slice(member * n, (member + 1) * n) for member in members]
-            self._by_member += [(oracle, own) for own in rows]
+            self._by_member += [(oracle, member_rows) for member_rows in rows]
             self._by_seed.append((oracle, slice(rows[0].start, rows[-1].stop)))
         # This many consecutive members always have one seed, and so one minibatch.
         self._width = math.gcd(*(rows.stop // n for _, rows in self._by_seed))
@@ -107,7 +107,7 @@ class JointOracle(Oracle):
         raise NotVectorized("has a second problem", "")
 
     def hessian(self, *args: Any, **options: Any) -> NoReturn:
-        raise NotVectorized("evaluates a Hessian", cure="groups")
+        raise NotVectorized("evaluates a Hessian", fallback="groups")
 
     hvp = hessian
 

@@ -114,8 +114,8 @@ class RankCommunicator:
             return getattr(self._lockstep.comm, name)
         if name in OPERATIONS:
             method = self._start if name in NON_BLOCKING else self._operate
-            found = vars(self)[name] = partial(method, name)
-            return found
+            bound_method = vars(self)[name] = partial(method, name)
+            return bound_method
         self._refuse(describe_member(name))
 
     def _operate(self, name: str, x: Any, *args: Any, **options: Any) -> Any:

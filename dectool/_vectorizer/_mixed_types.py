@@ -17,9 +17,9 @@ from dectool._utils._text import listing
 from dectool.algorithms._states import list_leaves
 
 
-def explain_mixed_numbers(stop: NotVectorized, state: Any) -> None:
-    """If a stop has that reason, add the fields of the step's state that cause it, and the fix."""
-    kinds = {key for key in stop.keys or () if type(key) is type}
+def explain_mixed_numbers(graph_break: NotVectorized, state: Any) -> None:
+    """If a graph break has that reason, add the state's fields that cause it, and the fix."""
+    kinds = {key for key in graph_break.keys or () if type(key) is type}
     numpys = sorted(kind.__name__ for kind in kinds if issubclass(kind, (np.number, np.bool_)))
     plain = next((kind for kind in (float, int, bool) if kind in kinds), None)
     if plain is None or not numpys:
@@ -27,7 +27,7 @@ def explain_mixed_numbers(stop: NotVectorized, state: Any) -> None:
     fields = state if isinstance(state, Mapping) else {}
     names = [f"s.{name}" for name in fields if plain in _list_types(fields[name])]
     example = f"np.{numpys[0]}({plain()}) in place of {plain()}"
-    stop.args = (
+    graph_break.args = (
         f"has a Python {plain.__name__} on some ranks and an np.{numpys[0]} on others",
         f"start {listing(names)} in init with {example}" if names else f"write {example}",
     )

@@ -71,23 +71,25 @@ def list_parts(value: Any, row: int, path: str, most: int) -> list[Part]:
     left: deque[tuple[str, Any, tuple[int, ...]]] = deque([(path, value, ())])
     while left and len(parts) < most:
         path, given, parents = left.popleft()
-        own = given._rows[row] if type(given) is Batched else given
-        parts.append(Part(path, given, own))
-        if not issubclass(type(own), _LEAVES) and id(own) not in parents:
-            parents += (id(own),)
-            left += [(path + name, item, parents) for name, item in islice(_list_items(own), most)]
+        row_value = given._rows[row] if type(given) is Batched else given
+        parts.append(Part(path, given, row_value))
+        if not issubclass(type(row_value), _LEAVES) and id(row_value) not in parents:
+            parents += (id(row_value),)
+            left += [
+                (path + name, item, parents) for name, item in islice(_list_items(row_value), most)
+            ]
     return parts
 
 
 def _list_items(value: Any) -> Iterator[tuple[str, Any]]:
     kind = type(value)
     if issubclass(kind, (dict, State)):
-        for place, (key, item) in enumerate(value.items()):
+        for index, (key, item) in enumerate(value.items()):
             if type(key) is not str:  # it may be batched
                 yield ".keys()", key
-            yield f"[{key!r}]" if type(key) is str else f".values()[{place}]", item
+            yield f"[{key!r}]" if type(key) is str else f".values()[{index}]", item
     elif issubclass(kind, _CONTAINERS):
-        yield from ((f"[{place}]", item) for place, item in enumerate(value))
+        yield from ((f"[{index}]", item) for index, item in enumerate(value))
     if kind is Batch:
         yield ".indices", value.indices
     elif is_own_object(value):

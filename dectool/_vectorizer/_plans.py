@@ -13,14 +13,14 @@ from typing import Any, NamedTuple, final
 import numpy as np
 
 from dectool._batched._batchable import check_batchable
-from dectool._batched._graph_breaks import TALLY, Cure, Mismatch, NotVectorized, Tally
+from dectool._batched._graph_breaks import TALLY, Fallback, Mismatch, NotVectorized, Tally
 from dectool._batched._lookup_tables import Table
 from dectool._batched._values import Batched
 from dectool._user_code._walk import find_reachable
 from dectool._utils._types import T
 from dectool._vectorizer._budget import FEWEST_ROWS, Budget, Retries
 from dectool._vectorizer._by_rank import DataByRank, Scope
-from dectool._vectorizer._captured_constants import HeldData
+from dectool._vectorizer._captured_constants import CapturedData
 from dectool._vectorizer._group_view import Services
 from dectool._vectorizer._groups import Groups
 from dectool._vectorizer._mixed_types import explain_mixed_numbers
@@ -55,7 +55,7 @@ class Plan(NamedTuple):
     """
 
     scope: Scope = Scope.NONE
-    held: HeldData | None = None
+    held: CapturedData | None = None
     has_tables: bool = False
     has_groups: bool = False
     converts: bool = False
@@ -72,9 +72,9 @@ class Plan(NamedTuple):
 
 def try_plans(
     attempt: Callable[[Plan], T],
-    reached: list[Any],
+    reachable: list[Any],
     size: int,
-    find_held: Callable[[], HeldData | None],
+    find_captured: Callable[[], CapturedData | None],
     *,
     check: Callable[[list[Any]], None] = check_batchable,
     runs: int = 1,
@@ -85,9 +85,9 @@ def try_plans(
 
     Args:
         attempt: Runs the algorithm from its start.
-        reached: The objects that the algorithm refers to, beginning with itself.
+        reachable: The objects that the algorithm refers to, beginning with itself.
         size: Number of ranks.
-        find_held: Returns its data, if a step may be repeated.
+        find_captured: Returns its data, if a step may be repeated.
         check: Declines the code, as :func:`check_batchable` does.
         runs: Number of runs that share the rows.
         may_divide: Whether the problem and its device allow groups.
@@ -98,68 +98,70 @@ def try_plans(
     """
     plan = Plan()
     try:
-        check(reached)
+        check(reachable)
         return attempt(plan)
     except NotVectorized as first:
-        stop = first
-    if not stop.cure:
-        raise stop
-    select = partial(DataByRank, reached[0], reached, size)
+        graph_break = first
+    if not graph_break.fallback:
+        raise graph_break
+    select = partial(DataByRank, reachable[0], reachable, size)
     tried = 0
     # Code with side effects can index arrays too. With several runs, that takes copies of them.
     for scope in (Scope.LEADING_AXIS, Scope.ANY_AXIS) if runs == 1 else ():
-        if stop.may_index and (count := len(select(scope))) > tried:
+        if graph_break.may_index and (count := len(select(scope))) > tried:
             tried = count
             try:
                 return attempt(Plan(scope))
             except NotVectorized as later:
                 if _is_informative(later):
-                    plan = Plan(scope) if stop.cure == "lookups" else plan
-                    stop = later
+                    plan = Plan(scope) if graph_break.fallback == "lookups" else plan
+                    graph_break = later
     may_divide &= runs * size >= FEWEST_ROWS
-    is_curable = may_divide or (stop.cure == "lookups" and runs * size >= _FEWEST_FOR_TABLES)
-    is_curable &= bool(stop.cure)
-    if not is_curable or (held := find_held()) is None:
-        raise stop
-    _free_states(stop)
-    plan = plan._replace(held=held)
+    has_fallback = may_divide or (
+        graph_break.fallback == "lookups" and runs * size >= _FEWEST_FOR_TABLES
+    )
+    has_fallback &= bool(graph_break.fallback)
+    if not has_fallback or (captured := find_captured()) is None:
+        raise graph_break
+    _free_states(graph_break)
+    plan = plan._replace(held=captured)
     wider = _list_wider(plan, select)
-    cure: Cure = stop.cure
-    last = stop
-    objects = sum(type(value) not in (int, float, str) for value in reached)
+    fallback: Fallback = graph_break.fallback
+    last = graph_break
+    objects = sum(type(value) not in (int, float, str) for value in reachable)
     while retries is None or retries.allow(last, objects):
-        if cure == "lookups" and wider:
+        if fallback == "lookups" and wider:
             plan = plan._replace(scope=wider.pop(0), has_tables=True)
-        elif cure in ("lookups", "conversions") and may_divide and not plan.converts:
+        elif fallback in ("lookups", "conversions") and may_divide and not plan.converts:
             plan = plan._replace(has_groups=True, converts=True)
-        elif cure == "groups" and may_divide and not plan.has_groups:
+        elif fallback == "groups" and may_divide and not plan.has_groups:
             plan = plan._replace(has_groups=True)
-        elif cure and plan.converts and not plan.is_last:
+        elif fallback and plan.converts and not plan.is_last:
             wider.clear()
         else:
-            raise stop
+            raise graph_break
         plan = plan._replace(is_last=plan.converts and not wider)
         try:
             return attempt(plan)
         except NotVectorized as later:
-            cure = later.cure
+            fallback = later.fallback
             last = later
             _free_states(later)
             is_mismatch = type(later) is Mismatch
             if is_mismatch or later.keys is not None or (later.args[1] and _is_informative(later)):
-                stop = later
-    raise stop
+                graph_break = later
+    raise graph_break
 
 
-def _free_states(stop: NotVectorized) -> None:
+def _free_states(graph_break: NotVectorized) -> None:
     """Clear the frames of an attempt that has ended at a branch; advice reads those of others."""
-    if stop.keys is not None:
-        traceback.clear_frames(stop.__traceback__)
+    if graph_break.keys is not None:
+        traceback.clear_frames(graph_break.__traceback__)
 
 
-def _is_informative(stop: NotVectorized) -> bool:
+def _is_informative(graph_break: NotVectorized) -> bool:
     """Return whether the code has come further, and the batched data has not caused an error."""
-    return stop.may_index or stop.__cause__ is None
+    return graph_break.may_index or graph_break.__cause__ is None
 
 
 def _list_wider(plan: Plan, select: Callable[..., DataByRank]) -> list[Scope]:
@@ -204,8 +206,8 @@ class BatchedCalls:
         first: int = 0,
         keeps_states: bool = True,
     ) -> None:
-        reached = find_reachable(algorithm)
-        outer = {*map(id, reached)}
+        reachable = find_reachable(algorithm)
+        outer = {*map(id, reachable)}
         self.spot = SpotCheck(algorithm, comm, steps, first=first, keeps_states=keeps_states)
         self._algorithm_of = algorithm_of
         self._plan = plan
@@ -219,7 +221,7 @@ class BatchedCalls:
         self._earlier_evaluations = self._count_evaluations()
         if plan.scope or plan.held is not None:
             options = {"has_tables": plan.has_tables, "converts": plan.converts}
-            self._data = DataByRank(algorithm, reached, comm.size, plan.scope, **options)
+            self._data = DataByRank(algorithm, reachable, comm.size, plan.scope, **options)
         if isinstance(grad, SubsetOracle):
             assert self._data is not None
             assert plan.held is not None
@@ -249,12 +251,14 @@ class BatchedCalls:
             if self._plan.held is None:
                 return call(self._algorithm_at(k), name, value)
             return self._plan.held.call(call, self._algorithm_at(k), name, value)
-        except NotVectorized as stop:
-            explain_mixed_numbers(stop, value)
-            is_cured_by_rows = stop.cure != "groups" and type(stop) is not Mismatch
-            stop.may_need_rows = self.comm._has_shared and is_cured_by_rows
-            stop.calls = self.spot.calls
-            stop.evaluations = self._count_evaluations() - self._earlier_evaluations
+        except NotVectorized as graph_break:
+            explain_mixed_numbers(graph_break, value)
+            is_fixed_by_rows = (
+                graph_break.fallback != "groups" and type(graph_break) is not Mismatch
+            )
+            graph_break.may_need_rows = self.comm._has_shared and is_fixed_by_rows
+            graph_break.calls = self.spot.calls
+            graph_break.evaluations = self._count_evaluations() - self._earlier_evaluations
             raise
 
     def _count_evaluations(self) -> int:

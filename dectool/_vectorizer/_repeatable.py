@@ -77,12 +77,12 @@ _MOST_BYTES = 1 << 23
 
 def find_audible(code: Any) -> tuple[list[Any], bool]:
     """Return the objects of some code without its logs and clocks, and whether it has a clock."""
-    found = walk(code, lambda value, _: not issubclass(type(value), logging.Logger)).values()
-    packages = [(part.value, _name_package(part.value)) for part in found]
-    reached = [value for value, package in packages if package not in _MUTED]
+    parts = walk(code, lambda value, _: not issubclass(type(value), logging.Logger)).values()
+    packages = [(part.value, _name_package(part.value)) for part in parts]
+    reachable = [value for value, package in packages if package not in _MUTED]
     names = {package for _, package in packages}
-    names.update(*(_list_imports(value.__code__) for value in reached if is_written(value)))
-    return reached, not _CLOCKS.isdisjoint(names)
+    names.update(*(_list_imports(value.__code__) for value in reachable if is_written(value)))
+    return reachable, not _CLOCKS.isdisjoint(names)
 
 
 def _name_package(value: Any) -> str | None:
@@ -99,22 +99,22 @@ def _name_package(value: Any) -> str | None:
     return None if is_handler else getattr(owner, "__module__", None)
 
 
-def may_repeat(reached: list[Any], changeable: list[Any], *, is_muted: bool = False) -> bool:
+def may_repeat(reachable: list[Any], changeable: list[Any], *, is_muted: bool = False) -> bool:
     """Return whether :func:`hide_effects` hides all that a call of some code does.
 
     Args:
-        reached: The objects that the code refers to.
+        reachable: The objects that the code refers to.
         changeable: Those that it may change.
         is_muted: Whether the code may import the modules of logs and clocks.
     """
-    codes = [value.__code__ for value in reached if is_written(value)]
+    codes = [value.__code__ for value in reachable if is_written(value)]
     names = {name for code in codes for name in names_in(code)}
     # Neither the gradients of parameters nor the order of a set can be restored.
     if "backward" in names and any(is_tensor(one) and one.requires_grad for one in changeable):
         return False
     # A call such as np.add.at writes even to a read-only array, of which no copy is made.
-    has_ufunc = np.ufunc in map(type, (*reached, *map(vars(np).get, names)))
-    if "at" in names and has_ufunc and np.ndarray in map(type, reached):
+    has_ufunc = np.ufunc in map(type, (*reachable, *map(vars(np).get, names)))
+    if "at" in names and has_ufunc and np.ndarray in map(type, reachable):
         return False
     if "pop" in names and set in map(type, changeable):
         return False
@@ -123,12 +123,12 @@ def may_repeat(reached: list[Any], changeable: list[Any], *, is_muted: bool = Fa
         imports -= _MUTED
     if any(map(_names_effect, codes)) or not all(map(_is_known, imports)):
         return False
-    return all(map(_is_restorable, reached)) and count_changeable(changeable) <= _MOST_BYTES
+    return all(map(_is_restorable, reachable)) and count_changeable(changeable) <= _MOST_BYTES
 
 
-def is_constant(reached: list[Any]) -> bool:
+def is_constant(reachable: list[Any]) -> bool:
     """Return whether the code with these objects can change none of them."""
-    data = find_data(reached)
+    data = find_data(reachable)
     return data is not None and not (data.writes_items and any(map(_is_changeable, data.values)))
 
 
@@ -136,11 +136,11 @@ def _is_changeable(value: Any) -> bool:
     return type(value) is not np.ndarray or value.flags.writeable
 
 
-def count_changeable(reached: list[Any]) -> int:
+def count_changeable(reachable: list[Any]) -> int:
     """Return the size of the containers and writable arrays among some objects [byte]."""
-    arrays = (value for value in reached if type(value) is np.ndarray and value.flags.writeable)
-    items = sum(len(value) for value in reached if type(value) in (deque, dict, list, set))
-    return 64 * items + sum(int(value.nbytes) for value in (*arrays, *filter(is_tensor, reached)))
+    arrays = (value for value in reachable if type(value) is np.ndarray and value.flags.writeable)
+    items = sum(len(value) for value in reachable if type(value) in (deque, dict, list, set))
+    return 64 * items + sum(int(value.nbytes) for value in (*arrays, *filter(is_tensor, reachable)))
 
 
 @lru_cache(1024)

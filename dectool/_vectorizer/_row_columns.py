@@ -142,8 +142,8 @@ class RowColumns:
         listed = [*chain.from_iterable(owners)]
         if len({*listed}) < len(listed):
             counts = Counter(listed)
-            for place, own in enumerate(owners):
-                self.frozen[place] |= any(counts[owner] > 1 for owner in own)
+            for index, column_owners in enumerate(owners):
+                self.frozen[index] |= any(counts[owner] > 1 for owner in column_owners)
         return [*_list_mutable(self._tree)] if len(self.structure) > len(owners) + 1 else []
 
     def count_elements(self) -> int:
@@ -157,14 +157,14 @@ class RowColumns:
 
     def take(self, rows: IndexArray) -> Any:
         """Return a copy of the value of some of its rows."""
-        places = None if len(rows) == len(self.rows) else self._locate(rows)
+        indices = None if len(rows) == len(self.rows) else self._locate(rows)
         if self._tree is None:
-            return _copy(self.columns[0], places, self.frozen[0])
+            return _copy(self.columns[0], indices, self.frozen[0])
         known: dict[int, Any] = {}
         leaves = []
         for column, is_frozen in zip(self.columns, self.frozen, strict=True):
             if id(column) not in known:
-                known[id(column)] = _copy(column, places, is_frozen)
+                known[id(column)] = _copy(column, indices, is_frozen)
             leaves.append(known[id(column)])
         return _build(self._tree, iter(leaves))
 
@@ -189,32 +189,32 @@ def join(blocks: Sequence[RowColumns], every: IndexArray) -> RowColumns:
         parts = [*map(joined.rows.searchsorted, parts)]
     joined.columns = []
     known: dict[Hashable, Any] = {}
-    for place, columns in enumerate(zip(*(block.columns for block in blocks), strict=True)):
+    for index, columns in enumerate(zip(*(block.columns for block in blocks), strict=True)):
         if (key := (*map(id, columns),)) not in known:
-            kinds = {block.kinds[place] for block in blocks}
+            kinds = {block.kinds[index] for block in blocks}
             known[key] = _join_columns(columns, parts, kinds, len(joined.rows))
         joined.columns.append(known[key])
     return joined
 
 
-def _join_columns(columns: Sequence[Any], places: list[Any], kinds: set[Any], size: int) -> Any:
+def _join_columns(columns: Sequence[Any], indices: list[Any], kinds: set[Any], size: int) -> Any:
     first = columns[0]
     if type(first) is Same and all(type(c) is Same and _are_same(c, first) for c in columns):
         return first
     kind = kinds.pop()
     if type(kind) is tuple and not kinds:
         whole = np.empty((size, *kind[0]), kind[1])
-        for own, column in zip(places, columns, strict=True):
-            whole[own] = column.value if type(column) is Same else column
+        for block_indices, column in zip(indices, columns, strict=True):
+            whole[block_indices] = column.value if type(column) is Same else column
         return whole
     if kind in (int, float) and not kinds:
         numbers = [read_numbers([c.value] if type(c) is Same else c) for c in columns]
         if all(part is not None for part in numbers):
-            return Scalars(_join_columns(numbers, places, {((), kind)}, size))
+            return Scalars(_join_columns(numbers, indices, {((), kind)}, size))
     items: list[Any] = []
-    for own, column in zip(places, columns, strict=True):
-        items += [column.value] * len(own) if type(column) is Same else list(column)
-    return [*map(items.__getitem__, np.concatenate(places).argsort().tolist())]
+    for block_indices, column in zip(indices, columns, strict=True):
+        items += [column.value] * len(block_indices) if type(column) is Same else list(column)
+    return [*map(items.__getitem__, np.concatenate(indices).argsort().tolist())]
 
 
 def _are_same(first: Same, second: Same) -> bool:
@@ -270,18 +270,20 @@ def _wrap(column: Any) -> Any:
     return Batched(column) if is_arrays else combine(column)
 
 
-def _copy(column: Any, places: IndexArray | None, is_frozen: bool) -> Any:
+def _copy(column: Any, indices: IndexArray | None, is_frozen: bool) -> Any:
     rows: Any
     if type(column) is np.ndarray:
-        rows = column.copy() if places is None else column.take(places, 0)
+        rows = column.copy() if indices is None else column.take(indices, 0)
     elif type(column) is Same:
         return column.value
     elif type(column) is Scalars:
-        return combine_numbers(column.flat if places is None else column.flat[places])
+        return combine_numbers(column.flat if indices is None else column.flat[indices])
     elif type(column) is Ragged:
-        rows = Ragged(column.flat.copy(), column.lengths) if places is None else column.take(places)
+        rows = (
+            Ragged(column.flat.copy(), column.lengths) if indices is None else column.take(indices)
+        )
     else:
-        items = column if places is None else [*map(column.__getitem__, places.tolist())]
+        items = column if indices is None else [*map(column.__getitem__, indices.tolist())]
         if type(items[0]) is not np.ndarray:
             return combine(items)
         if not (items[0].ndim and items[0].dtype.kind in _NUMERIC and are_alike(items)):
@@ -356,8 +358,8 @@ class GroupedState(Mapping[str, Any]):
             return join(parts, self._every).view()
         items: list[Any] = [None] * len(self._every)
         for value, block in pairs:
-            for place, row in enumerate(block.rows.tolist()):
-                items[row] = select_rows(value, place)
+            for index, row in enumerate(block.rows.tolist()):
+                items[row] = select_rows(value, index)
         return Batched(items)
 
 

@@ -152,18 +152,18 @@ class SpotCheck:
         Raises:
             Mismatch: A rank does something else on plain values.
         """
-        reached: list[Any] = []
+        reachable: list[Any] = []
         if not self._is_pure:
-            reached, self._reads_clock = find_audible(algorithm_of(0))
-        is_pure = self._is_pure or is_constant(reached)
-        changeable = [] if is_pure else reached
-        self._was_repeatable = may_repeat(reached, changeable, is_muted=True)
+            reachable, self._reads_clock = find_audible(algorithm_of(0))
+        is_pure = self._is_pure or is_constant(reachable)
+        changeable = [] if is_pure else reachable
+        self._was_repeatable = may_repeat(reachable, changeable, is_muted=True)
         if not self._was_repeatable:
             self.close()
             self._is_on = self.calls < FIRST_CALLS  # a call may import the user's module
             return call()
         self._is_pure = is_pure
-        for table in reached if self.calls == 1 else ():
+        for table in reachable if self.calls == 1 else ():
             if type(table) in (list, tuple) or (type(table) is np.ndarray and table.ndim):
                 self._roles.note(range(self._size), table)
         self._choose_rows(is_last=k == self._last)

@@ -136,7 +136,7 @@ class SubsetOracle(Oracle):
             return
         self._selected = self._clock.rows = rows
         runs, self._rank = np.divmod(rows, len(self._of_ranks))
-        self._seed_places: Any = self._seed_of_run[runs]
+        self._seed_indices: Any = self._seed_of_run[runs]
         is_whole = len(rows) == len(self.numbers) == len(self._of_ranks)
         self._rows = slice(None) if is_whole else self._rank
         self._ranks = self._rank.tolist()
@@ -145,17 +145,17 @@ class SubsetOracle(Oracle):
         self._shape = (len(rows), self._dim)
 
     def _list_draws(self, numbers: Any) -> Iterator[tuple[int, int, IndexArray]]:
-        """Yield the seed and the number of each distinct draw, and the places of its rows."""
+        """Yield the seed and the number of each distinct draw, and the indices of its rows."""
         count = len(self._seeds)
-        keys = np.asarray(numbers) * count + self._seed_places
+        keys = np.asarray(numbers) * count + self._seed_indices
         order = keys.argsort(kind="stable")
         ordered = keys[order]
         starts = [0, *(np.flatnonzero(ordered[1:] != ordered[:-1]) + 1).tolist()]
         for start, stop, key in zip(
             starts, [*starts[1:], None], ordered[starts].tolist(), strict=True
         ):
-            number, place = divmod(key, count)
-            yield self._seeds[place], number, order[start:stop]
+            number, seed_index = divmod(key, count)
+            yield self._seeds[seed_index], number, order[start:stop]
 
     def _get_sampler(self, seed: int, rank: int | None) -> Sampler:
         """Return the sampler of one rank, or of all."""
@@ -170,32 +170,32 @@ class SubsetOracle(Oracle):
         n = len(self._of_ranks)
         # Philox draws a thousand positions in the time of a call; the others loop over the ranks.
         per_call = 1000 / size if check_sampler(self._sampler_name) == PHILOX else 1
-        for seed, own, places in self._list_draws(number):
-            ranks = self._rank[places]
-            if len(places) * per_call >= n:
-                positions[places] = self._get_sampler(seed, None).positions(own, size)[ranks]
+        for seed, draw, indices in self._list_draws(number):
+            ranks = self._rank[indices]
+            if len(indices) * per_call >= n:
+                positions[indices] = self._get_sampler(seed, None).positions(draw, size)[ranks]
                 continue
-            for place, rank in zip(places.tolist(), ranks.tolist(), strict=True):
-                positions[place] = self._get_sampler(seed, rank).positions(own, size)[0]
+            for index, rank in zip(indices.tolist(), ranks.tolist(), strict=True):
+                positions[index] = self._get_sampler(seed, rank).positions(draw, size)[0]
         return positions
 
     def _create_generator(self, number: Any, size: Any, j: int, purpose: str) -> Any:
-        seed = self._seeds[self._seed_places[j]]
-        own = int(np.broadcast_to(number, len(self._ranks))[j])
+        seed = self._seeds[self._seed_indices[j]]
+        draw = int(np.broadcast_to(number, len(self._ranks))[j])
         if purpose == "minibatch":
-            return self._get_sampler(seed, None).generator(self._ranks[j], own, size)
-        return generator(seed, self._ranks[j], purpose, own)
+            return self._get_sampler(seed, None).generator(self._ranks[j], draw, size)
+        return generator(seed, self._ranks[j], purpose, draw)
 
     def _create_generators(self, number: Any, purpose: str) -> Iterable[Any]:
         generators: list[Any] = [None] * len(self._ranks)
         n = len(self._of_ranks)
-        for seed, own, places in self._list_draws(number):
+        for seed, draw, indices in self._list_draws(number):
             # The streams of all ranks together cost an eighth as much each.
-            is_many = 8 * len(places) >= n
-            unused = dict(enumerate(create_streams(seed, n, purpose, own) if is_many else ()))
-            for place in places.tolist():  # runs with one seed repeat a rank, and its draws
-                rank = self._ranks[place]
-                generators[place] = unused.pop(rank, None) or generator(seed, rank, purpose, own)
+            is_many = 8 * len(indices) >= n
+            unused = dict(enumerate(create_streams(seed, n, purpose, draw) if is_many else ()))
+            for index in indices.tolist():  # runs with one seed repeat a rank, and its draws
+                rank = self._ranks[index]
+                generators[index] = unused.pop(rank, None) or generator(seed, rank, purpose, draw)
         return generators
 
     def lend_counts(self, row: int) -> Any:

@@ -88,7 +88,7 @@ class Tape:
     def clear(self) -> None:
         """Forget the rank's own state, which may refer to this object."""
         self._state: Any = None
-        self._has_own_state = False
+        self._has_separate_state = False
         # By the id of each real generator: the generator, and its copy.
         self._streams: dict[int, tuple[Any, Any]] = {}
 
@@ -100,13 +100,13 @@ class Tape:
         self._calls: deque[tuple[str, _Facts, Any]] = deque()
         self._attributes: dict[tuple[int, str], Any] = {}
         self.count = 0
-        if not self._has_own_state:
+        if not self._has_separate_state:
             self._state = self._copy(state, is_state=True)
 
     def _list_parts(self, value: Any, path: str) -> list[Part]:
         """Return the parts of the row's value, and count them."""
         parts = list_parts(value, self.place, path, self.longest)
-        arrays = (own for _, _, own in parts if is_any_array(own))
+        arrays = (row_value for _, _, row_value in parts if is_any_array(row_value))
         self.nbytes += sum(array.nbytes for array in arrays)
         self.values += len(parts)
         self.is_usable &= self.values < self.longest and self.nbytes < _MOST_BYTES
@@ -139,16 +139,18 @@ class Tape:
         except Exception:  # a user's class may refuse to be copied
             self.is_usable = False
             return None
-        for _, _, own in parts:
-            if issubclass(type(own), np.random.Generator):
+        for _, _, row_value in parts:
+            if issubclass(type(row_value), np.random.Generator):
                 # On a device, each call of comm.rng wraps the bit generator anew.
-                self._streams |= {id(s): (s, memo.get(id(s))) for s in (own, own.bit_generator)}
+                self._streams |= {
+                    id(s): (s, memo.get(id(s))) for s in (row_value, row_value.bit_generator)
+                }
         return result
 
     def note_attribute(self, name: str, value: Any) -> None:
         """Note the value that an attribute has until the next call."""
-        own = value._rows[self.place] if type(value) is Batched else value
-        self._attributes[self.count, name] = own
+        row_value = value._rows[self.place] if type(value) is Batched else value
+        self._attributes[self.count, name] = row_value
 
     def note_call(self, name: str, asked: _Facts, answer: Any) -> None:
         """Note a call, with the description of its arguments."""
@@ -175,7 +177,7 @@ class Tape:
             self._state = method(comm, self._state, _Replay(self, "grad", Oracle))
         except Exception as error:
             raise Mismatch(self._explain(f"it raises {error!r} when it runs alone")) from None
-        self._has_own_state = True
+        self._has_separate_state = True
         self.read_call("return", self.describe(self._state, "state"))
         self._attributes.clear()
 
@@ -192,16 +194,18 @@ class Tape:
         if recorded != name:
             finding = f"it reaches {name} instead of {recorded} when it runs alone"
             raise Mismatch(self._explain(finding))
-        for (path, own), (other_path, batched) in zip_longest(asked, expected, fillvalue=_ABSENT):
-            is_alike = (path, own[0]) == (other_path, batched[0])
-            is_rounded = is_alike and type(own[1]) is Rounded
-            if is_alike and not is_rounded and own[1] == batched[1]:
+        for (path, row_value), (other_path, batched) in zip_longest(
+            asked, expected, fillvalue=_ABSENT
+        ):
+            is_alike = (path, row_value[0]) == (other_path, batched[0])
+            is_rounded = is_alike and type(row_value[1]) is Rounded
+            if is_alike and not is_rounded and row_value[1] == batched[1]:
                 continue
             difference = "other values" if is_alike else "another type or shape"
             finding = self._explain(f"{path or other_path} has {difference} when it runs alone")
             if self._rounding is None or not is_rounded:
                 raise Mismatch(finding)
-            self._rounding.compare(own[1], batched[1], finding)
+            self._rounding.compare(row_value[1], batched[1], finding)
         return answer
 
     def _explain(self, finding: str) -> str:
@@ -231,13 +235,13 @@ class Recording:
         self._call(f"{self._name}.{name}", partial(setattr, self._target, name), value)
 
     def __getattr__(self, name: str) -> Any:
-        found = getattr(self._target, name)
+        attribute = getattr(self._target, name)
         # A rank calls these itself: they run its code, or return views of its arrays.
         is_local = name in ("computing", "layers", "per_rank")
-        is_method = type(found) is not Batched and callable(found) and not is_local
+        is_method = type(attribute) is not Batched and callable(attribute) and not is_local
         for tape in self._select_tapes():
-            tape.note_attribute(f"{self._name}.{name}", _METHOD if is_method else found)
-        return partial(self._call, f"{self._name}.{name}", found) if is_method else found
+            tape.note_attribute(f"{self._name}.{name}", _METHOD if is_method else attribute)
+        return partial(self._call, f"{self._name}.{name}", attribute) if is_method else attribute
 
     def __call__(self, *args: Any, **options: Any) -> Any:
         return self._call(self._name, self._target, *args, **options)
@@ -279,12 +283,12 @@ class _Replay:
         self._call(f"{self._name}.{name}", value)
 
     def __getattr__(self, name: str) -> Any:
-        found = self._tape.read_attribute(f"{self._name}.{name}")
+        attribute = self._tape.read_attribute(f"{self._name}.{name}")
         if name == "per_rank":
             return lambda function: function(self._tape.rank)
         if name == "computing":
             return lambda flops=None: nullcontext()
-        return partial(self._call, f"{self._name}.{name}") if found is _METHOD else found
+        return partial(self._call, f"{self._name}.{name}") if attribute is _METHOD else attribute
 
     def __call__(self, *args: Any, **options: Any) -> Any:
         return self._call(self._name, *args, **options)
@@ -305,8 +309,8 @@ def _convert_like(sent: Any, answer: Any) -> Any:
 
     The form on the tape is that of the batched call, and would repeat its faults.
     """
-    if (parts := _parts(sent)) is not None and (own := _parts(answer)) is not None:
-        return _like(sent, [*map(_convert_like, parts[1], own[1], strict=False)])
+    if (parts := _parts(sent)) is not None and (answer_parts := _parts(answer)) is not None:
+        return _like(sent, [*map(_convert_like, parts[1], answer_parts[1], strict=False)])
     if is_device_array(sent) or is_device_array(answer) or not is_array(sent):
         return answer
     if type(sent) is type(answer) is np.ndarray:

@@ -82,7 +82,7 @@ def list_by_member(value: Any, members: int) -> list[Any]:
     if type(value) is not Batched:
         return [value] * members
     if not _is_swept(value):
-        raise NotVectorized("passes a step size per rank", cure="groups")
+        raise NotVectorized("passes a step size per rank", fallback="groups")
     rows = value._rows
     return [rows[row] for row in range(0, len(rows), len(rows) // members)]
 

@@ -20,7 +20,7 @@ from typing import Any, final
 
 import numpy as np
 
-from dectool._batched._graph_breaks import STOPS, NotVectorized
+from dectool._batched._graph_breaks import GRAPH_BREAKS, NotVectorized
 from dectool._batched._ragged import LARGEST, Lengths, Ragged, find_lengths
 from dectool._batched._rules import is_dense, share
 from dectool._batched._values import NUMBERS, RANKS, Batched, combine, combine_numbers, stacked
@@ -59,22 +59,23 @@ def run_vectorized(function: Callable[..., Any], size: int, *args: Any) -> Any:
         NotVectorized: It has to run rank by rank, which includes any error: only a real rank can
             tell a mistake from a limit of :class:`Batched`.
     """
-    stops: list[NotVectorized] = []
+    graph_breaks: list[NotVectorized] = []
     try:
-        with RANKS.set(size), STOPS.set(stops):
+        with RANKS.set(size), GRAPH_BREAKS.set(graph_breaks):
             result = function(*args)
-    except NotVectorized as stop:
-        if stops and stop.cure == "lookups":  # NumPy asks an index for a number, then for an array
-            stop.keys = stops[0].keys
+    except NotVectorized as graph_break:
+        # NumPy asks an index for a number, then for an array.
+        if graph_breaks and graph_break.fallback == "lookups":
+            graph_break.keys = graph_breaks[0].keys
         raise
     except Exception as error:
-        if stops:  # NumPy has replaced it
-            raise stops[0].with_traceback(error.__traceback__) from None
+        if graph_breaks:  # NumPy has replaced it
+            raise graph_breaks[0].with_traceback(error.__traceback__) from None
         note_hidden(error)
         failure = NotVectorized(f"raises {error!r} when it runs for all ranks at once")
         raise failure.with_traceback(error.__traceback__) from error
-    if stops:  # a bare `except:` has caught it
-        raise stops[0]
+    if graph_breaks:  # a bare `except:` has caught it
+        raise graph_breaks[0]
     return result
 
 
@@ -102,12 +103,12 @@ def gather_state(state: Any, size: int) -> Any:
         if type(leaf) in (bool, int, str):
             return leaf
         if type(leaf) is not Batched:
-            return gather(_list_own(leaf, size))
-        own = leaf._rows
-        if isinstance(own, np.ndarray) and own.ndim > 1:
-            return own
-        if type(own) is np.ndarray:  # a number on which all ranks agree appears once
-            return own[0] if (own == own[0]).all() else own.copy()
+            return gather(_list_rank_values(leaf, size))
+        rank_rows = leaf._rows
+        if isinstance(rank_rows, np.ndarray) and rank_rows.ndim > 1:
+            return rank_rows
+        if type(rank_rows) is np.ndarray:  # a number on which all ranks agree appears once
+            return rank_rows[0] if (rank_rows == rank_rows[0]).all() else rank_rows.copy()
         return gather([*map(to_host, to_host(leaf._rows))])
 
     _check_keys(state)
@@ -123,7 +124,7 @@ def _check_keys(value: Any) -> None:
         _check_keys(item)
 
 
-def _list_own(value: Any, size: int) -> list[Any]:
+def _list_rank_values(value: Any, size: int) -> list[Any]:
     """Return each rank's own object, in place of one that stands for those of all ranks."""
     has_objects = type(value) is np.ndarray and value.dtype.hasobject
     if (is_plain(value) and not has_objects) or is_dectool(type(value).__module__):
@@ -329,8 +330,8 @@ def _check_operand(value: Any, operation: str) -> None:
     """Decline a value whose result would not have the form that a single rank gets."""
     kind = value.__class__
     if kind is not np.ndarray and not issubclass(kind, NUMBERS):
-        own = "rank's own " if type(value) is Batched else ""
-        raise NotVectorized(f"passes a {own}{kind.__name__} to comm.{operation}")
+        qualifier = "rank's own " if type(value) is Batched else ""
+        raise NotVectorized(f"passes a {qualifier}{kind.__name__} to comm.{operation}")
     if kind is np.ndarray and not np.ndim(value._rows[0] if type(value) is Batched else value):
         what = f"passes an array without axes to comm.{operation}"
         raise NotVectorized(what, "use a number, or the shape (1,)")
@@ -404,12 +405,12 @@ class VectorizedOracle:
         self._oracle = oracle
 
     def __getattr__(self, name: str) -> Any:
-        found = getattr(self._oracle, name)
+        attribute = getattr(self._oracle, name)
         if name in ("full", "hessian", "prox", "conjugate"):
-            return functools.partial(self._evaluate, found)
+            return functools.partial(self._evaluate, attribute)
         if name in ("samples", "evaluations"):
-            return combine_numbers(np.full(RANKS.get(), found))
-        return found
+            return combine_numbers(np.full(RANKS.get(), attribute))
+        return attribute
 
     @property
     def step(self) -> int:
@@ -455,7 +456,7 @@ class VectorizedOracle:
             return v
         if type(step) is Batched:
             what = "passes a step size per rank to grad.prox_regularizer"
-            raise NotVectorized(what, cure="groups")
+            raise NotVectorized(what, fallback="groups")
         return Batched(self._oracle.prox_regularizer(stacked(v), step))
 
     def _evaluate(self, method: Any, *args: Any, **options: Any) -> Any:
@@ -468,12 +469,12 @@ class VectorizedOracle:
         return Batched(method(*map(rows, args), **{key: rows(v) for key, v in options.items()}))
 
 
-def is_mixing_product(stop: NotVectorized, size: int) -> bool:
+def is_mixing_product(graph_break: NotVectorized, size: int) -> bool:
     """Return whether code has stopped at ``W @ x``, with a matrix of one row and column per rank.
 
     The manual of version 0.4 offers this form for all ranks' arrays, without ``vectorized``.
     """
-    for frame, _ in traceback.walk_tb(stop.__traceback__):
+    for frame, _ in traceback.walk_tb(graph_break.__traceback__):
         name, given = frame.f_code.co_name, frame.f_locals
         if name == "__matmul__":  # of a sparse matrix
             operands = [*given.values()][:2]
@@ -487,25 +488,29 @@ def is_mixing_product(stop: NotVectorized, size: int) -> bool:
     return False
 
 
-def describe_stop(stop: NotVectorized) -> tuple[str, str]:
+def describe_graph_break(graph_break: NotVectorized) -> tuple[str, str]:
     """Return the operation that cannot run for all ranks at once, with its line, and the fix."""
-    what, fix = stop.args
-    frames = [*traceback.walk_tb(stop.__traceback__)]
+    what, fix = graph_break.args
+    frames = [*traceback.walk_tb(graph_break.__traceback__)]
     modules = [frame.f_globals.get("__name__") for frame, _ in frames]
-    own = [index for index, module in enumerate(modules) if is_user_module(module)]
-    if not own:
+    user_frames = [index for index, module in enumerate(modules) if is_user_module(module)]
+    if not user_frames:
         return what, fix
-    (frame, line), *called = frames[own[-1] :]
+    (frame, line), *called = frames[user_frames[-1] :]
     # A conversion inside a library is not the user's to change.
-    if stop.may_index and called and not str(modules[own[-1] + 1]).startswith(_CONVERTING):
+    if (
+        graph_break.may_index
+        and called
+        and not str(modules[user_frames[-1] + 1]).startswith(_CONVERTING)
+    ):
         what = f"passes a value that differs between ranks to {called[0][0].f_code.co_qualname}"
         fix = ""
     return f"{what} ({os.path.basename(frame.f_code.co_filename)}, line {line})", fix
 
 
-def explain(name: str, stop: NotVectorized, consequence: str) -> str:
+def explain(name: str, graph_break: NotVectorized, consequence: str) -> str:
     """Return why an algorithm cannot run for all ranks at once, with the line that causes it."""
-    what, fix = describe_stop(stop)
+    what, fix = describe_graph_break(graph_break)
     vectorize = f". To vectorize it, {fix}" if fix else ""
     return (
         f"{name} {what}, which backend 'stacked' cannot do for all ranks at once; "

@@ -92,8 +92,8 @@ class StudyRequest:
 
     def _collect_arguments(self, backend: str) -> dict[str, Any]:
         name = ", ".join(filter(None, (self.gpu, self.compute))) or "none"
-        own = {**self.simulated, "computes": {name: self._create_compute_model()}}
-        return self.common | (self.real if backend == "mpi" else own) | {"backend": backend}
+        simulated = {**self.simulated, "computes": {name: self._create_compute_model()}}
+        return self.common | (self.real if backend == "mpi" else simulated) | {"backend": backend}
 
     def _compare(self, strategies: Sequence[str], backend: str, **changes: Any) -> Comparison:
         arguments = self._collect_arguments(backend) | changes

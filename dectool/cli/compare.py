@@ -380,14 +380,14 @@ def _check_backend_options(backend: str, backends: list[str], given: dict[str, A
 
 def _parse_sweep(texts: list[str], *, typed: bool) -> dict[str, list[Any]]:
     """Parse the values of ``--sweep``; unless ``typed``, they stay strings, as scripts expect."""
-    found: dict[str, list[Any]] = {}
+    sweep: dict[str, list[Any]] = {}
     for text in texts:
         name, _, rest = text.partition("=")
         values = [one.strip() for one in rest.split(",")]
-        if not all(values) or name in found:
+        if not all(values) or name in sweep:
             raise ArgumentError(f"--sweep {text!r} must be like lr=1e-3,3e-3, once for each name")
-        found[name] = [specs.parse_value(one) for one in values] if typed else values
-    return found
+        sweep[name] = [specs.parse_value(one) for one in values] if typed else values
+    return sweep
 
 
 def _create_executor(text: str, stack: ExitStack) -> Any:

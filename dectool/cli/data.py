@@ -41,29 +41,29 @@ def data(
     form = data_options.FileOptions(
         label, features, delimiter, decimal, header, gaps, categories, encoding, na_values
     )
-    found = load(file, form)
-    about = _summarize_dataset(found)
+    dataset = load(file, form)
+    about = _summarize_dataset(dataset)
     if as_json:
         print_json(about)
     else:
-        _show(found, about)
+        _show(dataset, about)
 
 
-def _summarize_dataset(found: problems.Dataset) -> dict[str, Any]:
+def _summarize_dataset(dataset: problems.Dataset) -> dict[str, Any]:
     """Return the report as a dictionary, for printing or JSON output."""
-    samples, width = found.X.shape
-    classes, counts = np.unique(found.y, return_counts=True)
-    few = bool(found.classes) or classes.size <= _SHOWN
-    names = found.classes or tuple(map(str, classes.tolist()))
+    samples, width = dataset.X.shape
+    classes, counts = np.unique(dataset.y, return_counts=True)
+    few = bool(dataset.classes) or classes.size <= _SHOWN
+    names = dataset.classes or tuple(map(str, classes.tolist()))
     described = min(width, _DESCRIBED)
-    X: Any = found.X[:, :described]
+    X: Any = dataset.X[:, :described]
     least, mean, most = (
         np.asarray(side.todense() if hasattr(side, "todense") else side).ravel()
         for side in (X.min(axis=0), X.mean(axis=0), X.max(axis=0))
     )
     features = [
         {
-            "name": found.features[j] if found.features else f"x{j + 1}",
+            "name": dataset.features[j] if dataset.features else f"x{j + 1}",
             "least": float(least[j]),
             "mean": float(mean[j]),
             "greatest": float(most[j]),
@@ -71,23 +71,23 @@ def _summarize_dataset(found: problems.Dataset) -> dict[str, Any]:
         for j in range(described)
     ]
     return {
-        "name": found.name,
+        "name": dataset.name,
         "samples": samples,
         "width": width,
         "features": features,
         "classes": dict(zip(names, counts.tolist(), strict=False)) if few else None,
-        "labels": [float(found.y.min()), float(found.y.max())],
-        "reading": None if found.reading is None else found.reading.as_dict(),
+        "labels": [float(dataset.y.min()), float(dataset.y.max())],
+        "reading": None if dataset.reading is None else dataset.reading.as_dict(),
     }
 
 
-def _show(found: problems.Dataset, about: dict[str, Any]) -> None:
+def _show(dataset: problems.Dataset, about: dict[str, Any]) -> None:
     from rich.table import Column, Table
     from rich.text import Text
 
     out = console()
-    out.print(Text(repr(found)))
-    reading = found.reading
+    out.print(Text(repr(dataset)))
+    reading = dataset.reading
     if reading is not None:
         parts = [reading.format, reading.encoding]
         if reading.compression:
@@ -99,8 +99,8 @@ def _show(found: problems.Dataset, about: dict[str, Any]) -> None:
             parts.append(f"lines dropped: {reading.dropped}")
         out.print(Text(", ".join(parts)))
         others = [
-            f"{column.name or f'column {place}'} ({column.role})"
-            for place, column in enumerate(reading.columns, start=1)
+            f"{column.name or f'column {index}'} ({column.role})"
+            for index, column in enumerate(reading.columns, start=1)
             if column.role not in ("feature", "label")
         ]
         if others:

@@ -164,8 +164,8 @@ def run(
         require("torch", extra="torch", purpose="--strategy")
         from dectool.optim._parsing import split_candidate
 
-        strategy, own_topology = split_candidate(strategy)
-        topology = own_topology or topology
+        strategy, strategy_topology = split_candidate(strategy)
+        topology = strategy_topology or topology
     network_model = specs.parse_network(network, n, ranks_per_node)
     names, ranks = options.split_hosts(hosts, specs.count_ranks(network_model, _RANKS))
     graph = specs.parse_topology(topology, n, weights=weights, default=ranks)
@@ -292,11 +292,13 @@ def _summarize_result(result: dectool.Result, trace: Path | None) -> dict[str, A
 def _find_function(file: Path, name: str) -> Callable[..., Any]:
     """Import a file and return its function with the given name."""
     module = import_file(file)
-    found = getattr(module, name, None)
-    if callable(found):
-        return found  # type: ignore[no-any-return]
-    own = [k for k, v in vars(module).items() if getattr(v, "__module__", "") == module.__name__]
-    there = nearest(name, own) if own else f"define one: def {name}(comm): ..."
+    function = getattr(module, name, None)
+    if callable(function):
+        return function  # type: ignore[no-any-return]
+    defined = [
+        k for k, v in vars(module).items() if getattr(v, "__module__", "") == module.__name__
+    ]
+    there = nearest(name, defined) if defined else f"define one: def {name}(comm): ..."
     raise ArgumentError(f"{file} has no function {name!r} (--function); {there}")
 
 

@@ -220,8 +220,8 @@ def solve(
     check_distinct_files(("--problem", data), ("--save", save), ("--plot", plot))
     check_distinct_files(("--problem", data), ("--checkpoint", checkpoint), ("--plot", plot))
     figure = None if plot is None else new_figure(plot, 7, 5)
-    own = find_named(algorithm, (algorithms.Algorithm,)) if names_file(algorithm) else None
-    kind = _find_algorithm(algorithm) if own is None else own.kind
+    user_defined = find_named(algorithm, (algorithms.Algorithm,)) if names_file(algorithm) else None
+    kind = _find_algorithm(algorithm) if user_defined is None else user_defined.kind
     network_model = specs.parse_network(network, n, ranks_per_node)
     if backend is None:
         backend = "sim" if kind.asynchronous or fault else default_backend(network_model)
@@ -235,7 +235,7 @@ def solve(
     task = _problems.build(name, graph.size, choices)
     if l1:
         task = Composite(task, L1(l1))
-    chosen = _build_algorithm(kind, own, lr, settings or [], task, graph, batch_size)
+    chosen = _build_algorithm(kind, user_defined, lr, settings or [], task, graph, batch_size)
     history = dectool.solve(
         chosen,
         task,
@@ -313,7 +313,7 @@ def _find_algorithm(name: str) -> type[algorithms.Algorithm]:
 
 def _build_algorithm(
     kind: type[algorithms.Algorithm],
-    own: Named | None,
+    user_defined: Named | None,
     lr: float | None,
     settings: list[str],
     problem: Problem,
@@ -334,20 +334,20 @@ def _build_algorithm(
             f"{kind.__name__} uses no gradient: it averages the initial values, which are zero "
             f"for {problem.name}; omit --problem, or use --problem averaging"
         )
-    if own is not None:
-        written = own.parse_options("algorithm", {})
+    if user_defined is not None:
+        written = user_defined.parse_options("algorithm", {})
         if twice := sorted(written.keys() & parameters.keys()):
             raise ArgumentError(
-                f"{twice[0]} is given after {own.label} and as an option; omit one of them"
+                f"{twice[0]} is given after {user_defined.label} and as an option; omit one of them"
             )
         parameters |= written
-        if own.value is not kind:  # an object has all its values
-            return cast(algorithms.Algorithm, own.build(**parameters))
+        if user_defined.value is not kind:  # an object has all its values
+            return cast(algorithms.Algorithm, user_defined.build(**parameters))
     suggested = {
         name: float(f"{value:.6g}") if isinstance(value, float) else value
         for name, value in kind.suggested(problem, graph).items()
     }
-    build = partial(algorithms.get, kind.__name__) if own is None else own.build
+    build = partial(algorithms.get, kind.__name__) if user_defined is None else user_defined.build
     chosen = build_converging(build, suggested, parameters, problem, graph, batch_size)
     return cast(algorithms.Algorithm, chosen)
 

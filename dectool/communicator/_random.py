@@ -43,8 +43,8 @@ def create_streams(
         return (generator(seed, rank, purpose, number) for rank in range(size))
     note_seed_use()
     count = min(32, max(1, _BLOCK // size))
-    block, place = divmod(int(number), count)
-    states = _hash_block(int(seed), size, purpose, block * count, count)[place]
+    block, offset = divmod(int(number), count)
+    states = _hash_block(int(seed), size, purpose, block * count, count)[offset]
     return create_generators(states, lambda rank: _seed_stream(seed, rank, purpose, number))
 
 

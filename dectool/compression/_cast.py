@@ -126,5 +126,5 @@ def _numpy_format(format_: str) -> np.dtype[Any]:
             f"Cast({format_!r}) needs ml_dtypes, which is not installed. "
             "Install it with: pip install ml-dtypes"
         ) from error
-    found: np.dtype[Any] = np.dtype(getattr(ml_dtypes, format_))
-    return found
+    dtype: np.dtype[Any] = np.dtype(getattr(ml_dtypes, format_))
+    return dtype

@@ -60,8 +60,8 @@ def norm(x: Array) -> Array:
 
 def largest(x: Array) -> Array:
     """Return the largest absolute value of each row, shape (n, 1); NaN for infinity or NaN."""
-    found = _largest(x)
-    return np.where(np.isfinite(found), found, x.dtype.type(np.nan))
+    maxima = _largest(x)
+    return np.where(np.isfinite(maxima), maxima, x.dtype.type(np.nan))
 
 
 def _clamp(value: Array, x: Array) -> Array:
@@ -73,21 +73,21 @@ def _clamp(value: Array, x: Array) -> Array:
 
 
 def _largest(x: Array) -> Array:
-    found = np.zeros((len(x), 1), x.dtype)
+    maxima = np.zeros((len(x), 1), x.dtype)
     with np.errstate(invalid="ignore"):
         for rows, columns in tiles(*x.shape):
             tile: Any = x[rows, columns]
             most = np.abs(tile).max(axis=1, keepdims=True)
-            earlier: Any = found[rows]
-            found[rows] = np.maximum(earlier, most)
-    return found
+            earlier: Any = maxima[rows]
+            maxima[rows] = np.maximum(earlier, most)
+    return maxima
 
 
 def units(x: Array) -> Array:
     """Return for each row a power of two, usually 1, that keeps sums of ``unit * x`` in range."""
     unit = np.ones((len(x), 1))
     if x.dtype == np.float64:
-        found = _largest(x)
-        extreme = np.isfinite(found) & (found > 0) & ((found > 2.0**480) | (found < 2.0**-480))
-        unit[extreme] = np.exp2(-np.clip(np.frexp(found[extreme])[1], -1000, 1000))
+        maxima = _largest(x)
+        extreme = np.isfinite(maxima) & (maxima > 0) & ((maxima > 2.0**480) | (maxima < 2.0**-480))
+        unit[extreme] = np.exp2(-np.clip(np.frexp(maxima[extreme])[1], -1000, 1000))
     return unit

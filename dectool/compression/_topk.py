@@ -77,13 +77,13 @@ class TopK(WithPlaces):
 
     def choose(self, rows: Array, draw: RandomSource) -> tuple[Rows, Rows]:
         """Return the indices of the largest magnitudes."""
-        places = largest_places(rows, self.kept(rows.shape[1]))
-        return write_places(places, rows.shape[1]), places
+        indices = largest_places(rows, self.kept(rows.shape[1]))
+        return write_places(indices, rows.shape[1]), indices
 
     def _project(self, rows: Array) -> Array:
-        places = np.arange(len(rows))[:, None], largest_places(rows, self.kept(rows.shape[1]))
+        indices = np.arange(len(rows))[:, None], largest_places(rows, self.kept(rows.shape[1]))
         values = np.zeros(rows.shape, rows.dtype)
-        values[places] = rows[places]
+        values[indices] = rows[indices]
         return values
 
 
@@ -155,7 +155,7 @@ class Threshold(WithPlaces):
         """Return the indices of the elements with magnitude at or above the threshold."""
         count = rows.shape[1]
         least = magnitudes(np.array([self.threshold], rows.dtype))[0]
-        places = [at_least(row, least)[0] for row in rows]
+        indices = [at_least(row, least)[0] for row in rows]
         heads = [
             np.concatenate(
                 [
@@ -163,6 +163,6 @@ class Threshold(WithPlaces):
                     write_places(where[None], count)[0],
                 ]
             )
-            for where in places
+            for where in indices
         ]
-        return heads, places
+        return heads, indices

@@ -29,9 +29,9 @@ def arrange(size: int, first: Ints, second: Ints) -> tuple[Floats, Bools]:
         >>> square.tolist()
         [[0.0, 0.0], [1.0, 0.0], [0.0, -1.0], [1.0, -1.0]]
     """
-    found = _lay_out_grid(size, first, second)
-    if found is not None:
-        return found
+    layout = _lay_out_grid(size, first, second)
+    if layout is not None:
+        return layout
     at = _lay_out_cube(size, first, second)
     if at is None:
         at = _lay_out_tree(size, first, second)

@@ -85,8 +85,8 @@ def draw_seeds(
             seen.append(later[np.isfinite(later)])
     if target is not None and np.isfinite(target):
         axes.axhline(target, color=INK, linewidth=0.6, zorder=2)
-        place = {"xycoords": ("axes fraction", "data"), "va": "bottom", "fontsize": "small"}
-        axes.annotate("target", (0.01, target), color=INK, **place)  # type: ignore[arg-type]
+        placement = {"xycoords": ("axes fraction", "data"), "va": "bottom", "fontsize": "small"}
+        axes.annotate("target", (0.01, target), color=INK, **placement)  # type: ignore[arg-type]
         if seen:
             seen.append(np.array([target]))
     if seen and not key.before.entries and (spread := np.ptp(both := np.concatenate(seen))):
@@ -120,21 +120,21 @@ def draw_sweep(
     swept = list(dict.fromkeys(value for points in groups.values() for value in points))
     numeric = all(type(value) in (int, float) and np.isfinite(value) for value in swept)
     swept = sorted(swept) if numeric else swept
-    places = {value: value if numeric else k for k, value in enumerate(swept)}
+    positions = {value: value if numeric else k for k, value in enumerate(swept)}
     seen = [v for one in axes.lines if one.get_transform() is axes.transData for v in _ys(one)]
     crossed = 0
     for names, points in groups.items():
         look, rows, lost = key.look(names), [], []
-        for value in sorted(points, key=places.__getitem__):
-            found = [one for one in points[value].finals if abs(one) < _HUGE]
-            if len(found) < len(points[value].finals):
-                lost.append(places[value])
-            seen += found
-            found = found or [np.nan]
-            rows.append((places[value], AVERAGES[average](found), min(found), max(found)))
-            own = {k: v for k, v in points[value].chosen.items() if k not in shared[names]}
-            if own and np.isfinite(found[0]):
-                _name_point(axes, name_settings([own])[0], rows[-1][:2], look["color"])
+        for value in sorted(points, key=positions.__getitem__):
+            finals = [one for one in points[value].finals if abs(one) < _HUGE]
+            if len(finals) < len(points[value].finals):
+                lost.append(positions[value])
+            seen += finals
+            finals = finals or [np.nan]
+            rows.append((positions[value], AVERAGES[average](finals), min(finals), max(finals)))
+            specific = {k: v for k, v in points[value].chosen.items() if k not in shared[names]}
+            if specific and np.isfinite(finals[0]):
+                _name_point(axes, name_settings([specific])[0], rows[-1][:2], look["color"])
         along, middle, low, high = np.array(rows).T
         axes.plot(along, middle, **{**look, "marker": look["marker"] or "."})
         axes.vlines(along, low, high, color=look["color"], linewidth=0.8)
@@ -146,9 +146,9 @@ def draw_sweep(
         scale_swept(axes, swept)
     if not linear:
         scale_results(axes, seen)
-    _fit_limits(axes, list(places.values()), seen, min(crossed, _ROWS))
+    _fit_limits(axes, list(positions.values()), seen, min(crossed, _ROWS))
     texts = [as_label(text) for text in shorten_labels(format_values(swept))]
-    axes.set_xticks(list(places.values()), thin_labels(texts) if numeric else texts)
+    axes.set_xticks(list(positions.values()), thin_labels(texts) if numeric else texts)
     axes.set_xticks([], minor=True)
     axes.set(xlabel=as_label(x), ylabel=as_label(f"final {y}"))
     key.draw(crosses=bool(crossed))
@@ -157,14 +157,14 @@ def draw_sweep(
 
 def draw_step_times(times: Mapping[str, tuple[float, float]], axes: Axes) -> None:
     """Draw a bar for each name: the computation and the exposed communication of a step [s]."""
-    parts, places = np.array(list(times.values())), range(len(times))
+    parts, positions = np.array(list(times.values())), range(len(times))
     totals = parts.sum(axis=1)
     unit, scale = ("s", 1.0) if totals.max() >= 1.0 else ("ms", 1e3)
     computing, exposed = scale * parts.T
-    axes.barh(places, computing, 0.6, color="0.75", label="computation")
-    bars = axes.barh(places, exposed, 0.6, computing, color="0.3", label="exposed communication")
+    axes.barh(positions, computing, 0.6, color="0.75", label="computation")
+    bars = axes.barh(positions, exposed, 0.6, computing, color="0.3", label="exposed communication")
     axes.bar_label(bars, [duration(total) for total in totals], padding=3)
-    axes.set_yticks(places, [as_label(textwrap.fill(name, 32)) for name in times])
+    axes.set_yticks(positions, [as_label(textwrap.fill(name, 32)) for name in times])
     axes.set(xlabel=f"time per step [{unit}]", xlim=(0.0, 1.2 * scale * totals.max()))
     axes.invert_yaxis()
     axes.figure.legend(loc="outside lower right", ncols=2, frameon=False, fontsize="small")
@@ -188,8 +188,8 @@ def draw_speedups(
         along = [here / factor for factor in speedups]
         axes.plot(along, [*speedups.values()], **{**look, "marker": look["marker"] or "."})
     axes.axvline(here, color=INK, linewidth=0.6, zorder=1)
-    place: dict[str, Any] = {"xycoords": ("data", "axes fraction"), "va": "top"}
-    axes.annotate(" this network", (here, 0.98), color=INK, fontsize="small", **place)
+    placement: dict[str, Any] = {"xycoords": ("data", "axes fraction"), "va": "top"}
+    axes.annotate(" this network", (here, 0.98), color=INK, fontsize="small", **placement)
     axes.set(xscale="log", yscale="log", ylabel="speedup")
     if rate is None:
         axes.set_xlabel("bandwidth, as a multiple of this network's")
@@ -217,8 +217,8 @@ def _find_shared(points: Sequence[SweepPoint]) -> dict[str, Any]:
 
 
 def _name_point(axes: Axes, text: str, at: Any, color: Any) -> None:
-    place: dict[str, Any] = {"textcoords": "offset points", "ha": "center", "va": "bottom"}
-    axes.annotate(as_label(text), at, (0, 3), color=color, fontsize="x-small", **place)
+    placement: dict[str, Any] = {"textcoords": "offset points", "ha": "center", "va": "bottom"}
+    axes.annotate(as_label(text), at, (0, 3), color=color, fontsize="x-small", **placement)
 
 
 def _fit_limits(axes: Axes, xs: Sequence[float], ys: Sequence[float], rows: int) -> None:

@@ -40,9 +40,9 @@ class Clients:
         last = len(self._sizes) - 1
         given = np.asarray(to_host(client))
         if given.dtype.kind not in "iu" or given.ndim > stacked:
-            own = given[0] if stacked and given.ndim else client
+            value = given[0] if stacked and given.ndim else client
             raise ArgumentTypeError(
-                f"grad.sample: client is {own!r:.60}; pass one integer from 0 to {last}"
+                f"grad.sample: client is {value!r:.60}; pass one integer from 0 to {last}"
             )
         clients = np.broadcast_to(given, len(ranks))
         for j in np.flatnonzero((clients < 0) | (clients > last)):
@@ -63,7 +63,7 @@ class Clients:
         return positions
 
     def locate(self, positions: IndexArray) -> tuple[IndexArray, IndexArray]:
-        """Return the client (k,) of each row of positions, and the places (k, b) in its shard."""
+        """Return the client (k,) of each row of positions, and the indices (k, b) in its shard."""
         # An empty client starts where the next one does, so the last match has the samples.
         clients = self._first.searchsorted(positions[:, 0], "right") - 1
         return clients, positions - self._first[clients, None]

@@ -505,9 +505,9 @@ class Problem(CacheOwner, ABC):
             ArgumentError: f has no minimizer; the message says which argument to change.
         """
         generic = self._redefined and not overrides(self, "_solve")
-        found = (Problem._solve(self) if generic else self._solve()).reshape(self._shape)
-        found.flags.writeable = False
-        return found
+        solution = (Problem._solve(self) if generic else self._solve()).reshape(self._shape)
+        solution.flags.writeable = False
+        return solution
 
     @remembered
     def optimal_value(self) -> float:

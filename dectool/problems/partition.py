@@ -265,14 +265,14 @@ class Dirichlet(Partitioner):
 
     def _draw_capped(self, sizes: NDArray[Any], n: int, rng: np.random.Generator) -> NDArray[Any]:
         """Return the number of samples (classes, n) that each rank gets of each class."""
-        counts, held = np.zeros((sizes.size, n), np.intp), np.zeros(n, np.intp)
+        counts, assigned = np.zeros((sizes.size, n), np.intp), np.zeros(n, np.intp)
         share = sizes.sum() / n
         for row, size in zip(counts, sizes, strict=True):
             # Drawing only for these equals renormalizing, which fails if their proportions are 0.
-            (ranks,) = np.nonzero(held < share)
+            (ranks,) = np.nonzero(assigned < share)
             cuts = np.cumsum(rng.dirichlet(np.full(ranks.size, self.alpha)))[:-1] * size
             row[ranks] = np.diff([0, *cuts.astype(np.intp), size])
-            held += row
+            assigned += row
         return counts
 
     def _find_cuts(

@@ -40,7 +40,7 @@ def assert_same_bits(got: Any, expected: Any, where: str = "") -> None:
         where: Description of the operation, for the message.
 
     Raises:
-        AssertionError: They differ; the message names the place.
+        AssertionError: They differ; the message names the location.
     """
     if isinstance(expected, dict):
         assert isinstance(got, dict), f"{where}: a dict became a {type(got).__name__}"

@@ -194,8 +194,8 @@ def _values(runner: Runner, script: Script, seed: int) -> list[Any]:
             ranks_per_node=script.ranks_per_node,
             seed=seed,
         )
-        found = list(values)
-    for value in found:
+        pending = list(values)
+    for value in pending:
         for step in value["shown"]:
             del step["now"]
-    return found
+    return pending

@@ -311,7 +311,7 @@ class _Reader:
         if self.noise:
             inputs = _probe_noise(period, np.zeros(total), lambda push: (push(unit) - c) / unit)
         # The rows after the first `total` hold the iterates of the period's intermediate steps.
-        places = range(total, len(constant), x0.size)
+        starts = range(total, len(constant), x0.size)
         return ProbedMap(
             matrix=M,
             constant=c,
@@ -320,7 +320,7 @@ class _Reader:
             early=early,
             first=[np.array(state["x"]) for state in first],
             noise=inputs,
-            within=[(matrix[p : p + x0.size], constant[p : p + x0.size]) for p in places],
+            within=[(matrix[p : p + x0.size], constant[p : p + x0.size]) for p in starts],
             turn=turn,
             start=x0,
             quadratic=model if isinstance(model, Quadratic) else None,

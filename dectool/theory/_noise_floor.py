@@ -70,11 +70,11 @@ def _long_run_variance(noisy: NoisyMap, bias: Floats, periods: int) -> float:
 
 def _count_settling_steps(prediction: Prediction, noisy: NoisyMap, predicted: float) -> int:
     """Return steps after which the start has a negligible effect on the squared distance."""
-    found = noisy.found
+    affine_map = noisy.found
     offset = noisy.basis.T @ (
-        found.warm - noisy.iteration.pack(prediction.limit.state) / found.units
+        affine_map.warm - noisy.iteration.pack(prediction.limit.state) / affine_map.units
     )
     power, periods = noisy.core, 1
     while np.linalg.norm(power @ offset) > _LEFT / 4 * math.sqrt(predicted):
         power, periods = power @ power, 2 * periods
-    return len(found.first) + periods * prediction.period
+    return len(affine_map.first) + periods * prediction.period

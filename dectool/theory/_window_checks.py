@@ -147,8 +147,8 @@ class Windows:
         sizes, prediction = np.array(self._sizes), self._prediction
         if not sizes[:, 0].max() > self._floor():
             # A projection can hold the iterates for a while, as the rest of the state moves on.
-            is_held = self._rest is not None and self._moved > self._floor()
-            if is_held and self._is_away():
+            is_at_rest = self._rest is not None and self._moved > self._floor()
+            if is_at_rest and self._is_away():
                 self.finding = None
             else:
                 self._end_at_limit(self._judge_rest())

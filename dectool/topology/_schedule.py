@@ -62,7 +62,7 @@ class Schedule(CacheOwner):
     is edited. Outside a run, each call of `at` checks for that; see :doc:`/reference/edits`.
 
     ``solve`` and the training wrappers warn if the graphs that a run has used do not connect its
-    ranks. They do not judge a run whose steps also use collectives or explicit peers, or that is
+    ranks. They do not assess a run whose steps also use collectives or explicit peers, or that is
     too short for its schedule. In training, rank 0 checks every 200 steps, and when a program that
     dectool has started returns.
 
@@ -356,16 +356,16 @@ class Schedule(CacheOwner):
         if (seeded := self._follow_study()) is not self:
             return seeded._find_step(k)
         step = self._find_position(k)
-        found = self._cache.get(step)
-        if found is None:
+        topology = self._cache.get(step)
+        if topology is None:
             stays = self._is_editable and self.period is not None and self.period <= _CACHED
-            found = self._draws.call(self._make_step, step) if stays else self._make_step(step)
+            topology = self._draws.call(self._make_step, step) if stays else self._make_step(step)
             if stays and self._draws.has_global_draws(step):
                 self._has_global_draws = True
             if len(self._cache) >= _CACHED:
                 self._cache.pop(next(iter(self._cache)), None)
-            self._cache[step] = found
-        return found
+            self._cache[step] = topology
+        return topology
 
     @follows_edits
     def contraction(self, start: int = 0, length: int | None = None) -> float:
@@ -417,8 +417,8 @@ class Schedule(CacheOwner):
     ) -> Figure:
         """Draw the schedule round by round, one panel per step; return the figure.
 
-        Each rank has the same place in all panels. Up to 12 ranks, sparse steps show their weights
-        as numbers.
+        Each rank has the same position in all panels. Up to 12 ranks, sparse steps show their
+        weights as numbers.
 
         Args:
             steps: The number of steps from step 0, or the steps themselves; at most 64. Default:

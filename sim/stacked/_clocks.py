@@ -72,8 +72,8 @@ class MessageEdges:
     @cached_property
     def last(self) -> tuple[Ints, Ints]:
         """The senders, and the index of the last message of each."""
-        senders, places = np.unique(self.sources[self.by_source[::-1]], return_index=True)
-        return senders, self.by_source[::-1][places]
+        senders, last_edges = np.unique(self.sources[self.by_source[::-1]], return_index=True)
+        return senders, self.by_source[::-1][last_edges]
 
     @cached_property
     def by_target(self) -> tuple[Ints, Ints, Ints]:

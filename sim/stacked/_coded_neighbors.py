@@ -121,8 +121,8 @@ def _decompressing(
 
     def finish(results: Sequence[Any]) -> Sequence[Buffer]:
         _charge_decompression(ops, plan, nbytes)
-        found: Sequence[Buffer] = results[0]
-        return found
+        buffers: Sequence[Buffer] = results[0]
+        return buffers
 
     return [Done(buffers, times)], finish
 

@@ -238,9 +238,9 @@ class _RankProcess:
     def _send_outcome(self, content: bytes) -> None:
         """Send the outcome to the driver, in shared memory if it is large and both can map it."""
         if len(content) >= LARGE:
-            with share_result(content) as place:
-                if place is not None:
-                    self._send_frame("shared", place)
+            with share_result(content) as location:
+                if location is not None:
+                    self._send_frame("shared", location)
                     # The memory must exist until the driver answers whether it could map it.
                     if self._read_frame().kind == "taken":
                         return

@@ -311,8 +311,8 @@ class DeviceMessages:
                 arrays.device.launch(*compress)
                 connection.collective(DeviceCollective("all_to_all"), received, sent, stream)
                 arrays.device.launch(*reduce)
-                own_slot = sent.part(ops.rank * slot, slot)
-                connection.collective(DeviceCollective("all_gather"), sent, own_slot, stream)
+                local_slot = sent.part(ops.rank * slot, slot)
+                connection.collective(DeviceCollective("all_gather"), sent, local_slot, stream)
                 arrays.device.launch(*decompress)
             self._count((ops.rank + 1) % n, 2 * (n - 1) * slot, channel, 2 * (n - 1))
             return self._join_stream(checks, branch)
@@ -367,7 +367,7 @@ class DeviceMessages:
     ) -> list[Any]:
         """Return the weighted sum; by default in the memory of a received message.
 
-        ``mine`` is this rank's message, and ``received`` has those of ``plan.sources``. The own
+        ``mine`` is this rank's message, and ``received`` has those of ``plan.sources``. The local
         term is inserted at ``plan.place``, so that the terms are summed in the order of ranks.
         """
         for source, other in zip(plan.sources, received, strict=True):
@@ -514,7 +514,7 @@ def stage(
             ops.post(on_host, dest, channel)
 
     def receipt(source: int, like: Any) -> MPIReceipt:
-        def place(got: Any) -> Any:
+        def upload(got: Any) -> Any:
             """Copy a staged message to the device."""
             if got.layout.signature != like.layout.signature:
                 return got  # the caller reports the mismatch
@@ -523,7 +523,7 @@ def stage(
             ]
             return Message(buffers, got.layout, got.sequence)
 
-        return DerivedReceipt([ops.engine.expect(ops.world(source), channel)], place)
+        return DerivedReceipt([ops.engine.expect(ops.world(source), channel)], upload)
 
     return {source: receipt(source, like) for source, like in likes}
 

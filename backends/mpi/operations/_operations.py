@@ -193,9 +193,9 @@ class MPIOperations(StreamingOperations):
 
         Each buffer in ``rows`` is on a device and has one row for each rank.
         """
-        own_rows = [buffer[self.rank] for buffer in rows]
+        local_rows = [buffer[self.rank] for buffer in rows]
         call, inputs, out = (
-            (_REDUCE_SCATTER, rows, own_rows) if reduces else (_ALL_GATHER, own_rows, rows)
+            (_REDUCE_SCATTER, rows, local_rows) if reduces else (_ALL_GATHER, local_rows, rows)
         )
         self._devices.collective(call, inputs, layout, (*self.context, call.name), results=out)
 
@@ -317,12 +317,12 @@ class MPIOperations(StreamingOperations):
         if not plan.sources:
             return super().start_average(buffers, layout, plan)
         channel, number = self.next("neighbor_allreduce", plan)
-        own_message = Message(buffers, layout, number)
-        pending = self.to_neighbors(own_message, plan, channel)
+        local_message = Message(buffers, layout, number)
+        pending = self.to_neighbors(local_message, plan, channel)
         # Using `_devices` would connect all ranks, which is collective; a pair cannot do that.
         if plan.pair and self.members not in self.engine.devices.links:
-            return pending, lambda received: self.reduce(own_message, received, plan)
-        return pending, lambda received: self._devices.average(own_message, received, plan, out)
+            return pending, lambda received: self.reduce(local_message, received, plan)
+        return pending, lambda received: self._devices.average(local_message, received, plan, out)
 
     # -- averages in shared memory ---------------------------------------------------------------
 
@@ -429,17 +429,17 @@ class MPIOperations(StreamingOperations):
         """Send one large array as MPI's packets, and sum the neighbors' arrays as they arrive."""
         (values,) = buffers
         # The message starts uninitialized; `post_copy` fills it packet by packet as it sends.
-        own_message = Message((empty_message(values.shape, values.dtype),), layout, number)
-        self.engine.post_copy(own_message, values, [*map(self.world, plan.destinations)], channel)
+        local_message = Message((empty_message(values.shape, values.dtype),), layout, number)
+        self.engine.post_copy(local_message, values, [*map(self.world, plan.destinations)], channel)
         pending = [self.engine.expect(self.world(j), channel) for j in plan.sources]
 
         def finish(results: Sequence[Any]) -> Sequence[Buffer]:
             """Return the sum; if none was formed, ``reduce`` computes it or raises a mismatch."""
             if results[0] is None:
-                return self.reduce(own_message, [receipt.content for receipt in pending], plan)
+                return self.reduce(local_message, [receipt.content for receipt in pending], plan)
             return results
 
-        return [ArrivingAverage(self.engine, own_message, layout, pending, plan)], finish
+        return [ArrivingAverage(self.engine, local_message, layout, pending, plan)], finish
 
     def _find_node_exchange(
         self, plan: NeighborPlan, layout: Layout, buffers: Sequence[Buffer], channel: Channel

@@ -242,8 +242,8 @@ def mismatches(checksums: Sequence[dict[tuple[int, bool], int]]) -> list[tuple[i
     """
     edges = {
         (rank, peer) if sending else (peer, rank)
-        for rank, own in enumerate(checksums)
-        for peer, sending in own
+        for rank, transfers in enumerate(checksums)
+        for peer, sending in transfers
     }
     return [
         (source, dest, ("an NCCL transfer that differs in order, shape or dtype",))

@@ -38,7 +38,7 @@ class SolveDevice:
         runs_steps: Whether the steps of a real process run there too, and not only the problem.
         batch_size: That of the run.
         stacks_ranks: Whether it has the state of all ranks of "stacked".
-        is_tentative: Whether that state moves to the host at any doubt, as it does by default.
+        is_tentative: Whether that state moves to the host if a check fails, as it does by default.
         fallbacks: A warning for each line of code that has needed the host in this process.
         sizes: Those of the opened device; before that, those of a resumed history.
         round_bytes: Size of the iterates of a simulated ``TorchAlgorithm``, if the device may
@@ -94,7 +94,7 @@ class SolveDevice:
             MissingDependencyError: PyTorch is not installed.
         """
         if self._opened is None:
-            place = find_gpu(self.name)
+            torch_device = find_gpu(self.name)
             from dectool._device_arrays._device import ArrayDevice
 
             codec = None
@@ -102,7 +102,7 @@ class SolveDevice:
                 from dectool.backends.devices._row_codec import RowCodec
 
                 codec = RowCodec()
-            self._opened = ArrayDevice(place, self._note_fallback, self.batch_size, codec)
+            self._opened = ArrayDevice(torch_device, self._note_fallback, self.batch_size, codec)
             self._opened.sizes = self.sizes
             self._opened.notes = self._notes
         return self._opened

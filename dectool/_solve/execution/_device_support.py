@@ -25,23 +25,23 @@ def are_loops_slower(problem: Problem) -> bool:
     return problem.size >= _MANY_RANKS and problem.dim <= _FEW_VARIABLES
 
 
-def check_for_device(reached: list[Any]) -> None:
+def check_for_device(reachable: list[Any]) -> None:
     """Decline code that may notice the device, or a restart on the host.
 
     Args:
-        reached: The objects that the algorithm refers to, beginning with itself.
+        reachable: The objects that the algorithm refers to, beginning with itself.
 
     Raises:
         NotVectorized: The reason.
     """
-    algorithm = reached[0]
+    algorithm = reachable[0]
     if is_builtin(type(algorithm)):
         return
     if is_vectorized(algorithm) and not is_stateless(algorithm):
         raise NotVectorized("has vectorized = True, and may keep arrays outside of its state")
-    if not may_repeat(reached, changeable=[]):
+    if not may_repeat(reachable, changeable=[]):
         raise NotVectorized("may have an effect that cannot be repeated, such as a log")
-    if any(map(_handles_numpy_errors, filter(is_written, reached))):
+    if any(map(_handles_numpy_errors, filter(is_written, reachable))):
         raise NotVectorized("handles floating-point errors, which a GPU does not report")
 
 

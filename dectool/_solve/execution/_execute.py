@@ -5,7 +5,7 @@ cannot go on raises :class:`NotVectorized`, and the run starts over on the next.
 "per rank"; "sim" first tries all ranks at once if its only faults are lost messages.
 
 With a device, ``run_on_device`` comes first, and keeps the state there. Unless the user has asked
-for that, the run starts over with its state on the host at any doubt, or if the GPU is full.
+for that, the run starts over with its state on the host if a check fails, or if the GPU is full.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from dectool._solve.arguments._device import DeviceError, is_out_of_memory
 from dectool._solve.arguments._offload import describe_full_gpu
 from dectool._solve.execution._attributes import SharedVariables, watch_attributes
 from dectool._solve.execution._device_support import check_for_device
-from dectool._solve.execution._rollback import CallbackCheck, rewind_on_stop
+from dectool._solve.execution._rollback import CallbackCheck, rewind_on_graph_break
 from dectool._solve.records._iterate_rows import LARGE
 from dectool._solve.records._recorder import Conclusion, HistoryRecorder
 from dectool._user_code._effects import is_stateless, protect_arrays
@@ -40,12 +40,12 @@ from dectool._user_code._walk import find_reachable, list_names
 from dectool._utils._origin import is_builtin
 from dectool._utils._warnings import Advice, warn
 from dectool._vectorizer._budget import Retries
-from dectool._vectorizer._captured_constants import HeldData, find_held_data
+from dectool._vectorizer._captured_constants import CapturedData, find_captured_data
 from dectool._vectorizer._fallbacks import note_hidden
 from dectool._vectorizer._plans import Plan, try_plans
 from dectool._vectorizer._rank_axis import note_rank_axis
 from dectool._vectorizer._vectorize import (
-    describe_stop,
+    describe_graph_break,
     explain,
     is_mixing_product,
 )
@@ -76,7 +76,7 @@ PATHS = {
 
 _SLOWER = "it runs on 'sim' instead, rank by rank, which is slower"
 _NOT_ON_DEVICE = "offload=False needs that, so omit it, or use backend='mpi'"
-_IN_DOUBT = "offload=False runs it so anyway, so compare its results with those of offload=True"
+_FAILED_CHECK = "offload=False runs it so anyway, so compare its results with those of offload=True"
 _OFFLOADED = "it runs rank by rank on the CPU in spite of offload=False, which is slower"
 _LET_RANKS_WAIT = (
     ". Few ranks send in each step: if the others are idle, let them wait in comm.recv_any(), as "
@@ -125,7 +125,7 @@ def execute(
         else:
             outcome = run.run_at_once()
     except NotVectorized as error:
-        stop = error
+        graph_break = error
     else:
         history = outcome.history
         if program.has_rank_axis and history is not None and name_saved(history._streams):
@@ -134,7 +134,7 @@ def execute(
                 f"so 'stacked' and the other backends draw different numbers; {USE_RNG}"
             )
         return outcome
-    return run.fall_back(stop)
+    return run.fall_back(graph_break)
 
 
 @final
@@ -183,7 +183,7 @@ class _Attempts:
         """Call each step once for all ranks, or raise :class:`NotVectorized`.
 
         Args:
-            protects: Whether a write to one of the algorithm's arrays stops the attempt.
+            protects: Whether a write to one of the algorithm's arrays aborts the attempt.
         """
         has_torch = "torch" in sys.modules
         try:
@@ -198,48 +198,48 @@ class _Attempts:
         algorithm = self._program.algorithm
         if is_vectorized(algorithm) and not self._is_tentative:
             return self.attempt("vectorized")
-        reached = find_reachable(algorithm)
-        advise = self._advise_of_doubt if self._must_stay else None
+        reachable = find_reachable(algorithm)
+        advise = self._warn_of_failed_check if self._must_stay else None
         check = partial(check_batchable, of_problem=find_reachable(self._code[1]), advise=advise)
         if self._is_tentative:
-            check_for_device(reached)
+            check_for_device(reachable)
         if is_vectorized(algorithm):
-            check(reached)
-            return self._try_plan(reached, False, Plan())
+            check(reachable)
+            return self._try_plan(reachable, False, Plan())
         problem = self._program.problem
         may_divide = self._program.device is None and not problem.smooth._is_costly
         retries = Retries(problem.size, self._program.count_steps(), problem.dim)
         return try_plans(
-            partial(self._follow, reached, protects),
-            reached,
+            partial(self._follow, reachable, protects),
+            reachable,
             problem.size,
-            self._find_held,
+            self._find_captured,
             check=check,
             may_divide=may_divide,
             retries=retries,
         )
 
-    def _advise_of_doubt(self, doubt: NotVectorized) -> None:
+    def _warn_of_failed_check(self, reason: NotVectorized) -> None:
         algorithm = self._program.algorithm
-        _warn_once(algorithm, Advice(explain(algorithm.name, doubt, _IN_DOUBT)))
+        _warn_once(algorithm, Advice(explain(algorithm.name, reason, _FAILED_CHECK)))
 
-    def _find_held(self) -> HeldData | None:
+    def _find_captured(self) -> CapturedData | None:
         """Return the data of the algorithm, if its steps and the whole run can be repeated."""
         algorithm, problem = self._code
-        if (held := find_held_data(algorithm, self._program.problem.size)) is None:
+        if (captured := find_captured_data(algorithm, self._program.problem.size)) is None:
             return None
         in_steps = self._in_steps
-        if held.is_assigned_by((in_steps, self._callbacks)) or not can_undo(
+        if captured.is_assigned_by((in_steps, self._callbacks)) or not can_undo(
             find_reachable(problem)
         ):
             return None
-        if any(map(held.may_be_changed_by, in_steps)):
+        if any(map(captured.may_be_changed_by, in_steps)):
             return None
-        if any(map(held.may_be_changed_by, self._callbacks)):
-            if (contents := held.copy_contents()) is None:
+        if any(map(captured.may_be_changed_by, self._callbacks)):
+            if (contents := captured.copy_contents()) is None:
                 return None
             self._check_callbacks = CallbackCheck(contents, self._recorder)
-        return held
+        return captured
 
     @property
     def _in_steps(self) -> tuple[Any, ...]:
@@ -252,21 +252,21 @@ class _Attempts:
         records = self._recorder.records
         return records.stop, self._recorder.monitor, *records.metrics.values()
 
-    def _follow(self, reached: list[Any], protects: bool, plan: Plan) -> Conclusion:
+    def _follow(self, reachable: list[Any], protects: bool, plan: Plan) -> Conclusion:
         """Run the program on batched values: with shared results of collectives, or with rows."""
         if not (plan.has_groups or self.on_device):
             try:
-                return self._try_plan(reached, protects, plan._replace(shares=True))
-            except NotVectorized as stop:
-                if not stop.may_need_rows:
+                return self._try_plan(reachable, protects, plan._replace(shares=True))
+            except NotVectorized as graph_break:
+                if not graph_break.may_need_rows:
                     raise
-        return self._try_plan(reached, protects, plan)
+        return self._try_plan(reachable, protects, plan)
 
-    def _try_plan(self, reached: list[Any], protects: bool, plan: Plan) -> Conclusion:
-        """Run the program by one plan; if that stops, undo what the code has changed."""
+    def _try_plan(self, reachable: list[Any], protects: bool, plan: Plan) -> Conclusion:
+        """Run the program by one plan; if that fails, undo what the code has changed."""
         if plan.held is None:
-            code = reached, self._in_steps, self._callbacks
-            with rewind_on_stop(*code, self._recorder, protects=protects) as check:
+            code = reachable, self._in_steps, self._callbacks
+            with rewind_on_graph_break(*code, self._recorder, protects=protects) as check:
                 path = "vectorized" if is_vectorized(self._program.algorithm) else plan.path
                 return self.attempt(path, plan._replace(before_call=check))
         problem = self._code[1]
@@ -284,12 +284,12 @@ class _Attempts:
         sizes = dict(device.sizes)
         try:
             return self.run_at_once() if self._is_tentative else self._insist_on_device()
-        except NotVectorized as stop:
-            mismatch = Mismatch(*stop.args) if type(stop) is Mismatch else None
+        except NotVectorized as graph_break:
+            mismatch = Mismatch(*graph_break.args) if type(graph_break) is Mismatch else None
             if mismatch is not None and self._must_stay:
-                _warn_once(program.algorithm, Advice(explain(self.who, stop, _OFFLOADED)))
-            is_full = is_out_of_memory(stop)
-            reason = f"{program.algorithm.name} {describe_stop(stop)[0]}"
+                _warn_once(program.algorithm, Advice(explain(self.who, graph_break, _OFFLOADED)))
+            is_full = is_out_of_memory(graph_break)
+            reason = f"{program.algorithm.name} {describe_graph_break(graph_break)[0]}"
             if is_full:
                 reason = "the state does not fit into the GPU's memory"
         goes_on = self._recorder.move_to_host()
@@ -304,13 +304,13 @@ class _Attempts:
         return self.run_at_once()
 
     def _insist_on_device(self) -> Conclusion:
-        """Run with ``offload=False``, for which each stop but a :class:`Mismatch` is an error."""
+        """Run with ``offload=False``: each graph break but a :class:`Mismatch` is an error."""
         program = self._program
         try:
             try:
                 return self.run_at_once()
-            except NotVectorized as stop:
-                if not is_refused_write(stop.__cause__):
+            except NotVectorized as graph_break:
+                if not is_refused_write(graph_break.__cause__):
                     raise
             return self.run_at_once(protects=False)
         except (NotVectorized, Exception) as error:
@@ -323,11 +323,11 @@ class _Attempts:
                 raise
         raise DeviceError(message)  # without the traceback, whose frames keep the GPU full
 
-    def _raise_cuda_error(self, stop: NotVectorized) -> None:
+    def _raise_cuda_error(self, graph_break: NotVectorized) -> None:
         """Raise the failure of the GPU that has stopped a step, if it is one."""
         from dectool._device_arrays._errors import find_cuda_error  # it imports PyTorch
 
-        if (error := find_cuda_error(stop)) is not None:
+        if (error := find_cuda_error(graph_break)) is not None:
             raise DeviceError(
                 f"the GPU has failed in {self.who}: {str(error).strip()}; check it with "
                 "`dectool doctor --gpu`"
@@ -354,19 +354,20 @@ class _Attempts:
             self._recorder.about["fallback"] = reason
         return self.attempt("per rank")
 
-    def fall_back(self, stop: NotVectorized) -> Conclusion:
+    def fall_back(self, graph_break: NotVectorized) -> Conclusion:
         """Call each step for each rank, and warn of the reason if that takes long."""
         program, algorithm = self._program, self._program.algorithm
-        reached = find_reachable(self._code)
-        if sends := any(list_names(value).intersection(POINT_TO_POINT) for value in reached):
-            stop.args = stop.args[0], ""  # no change of that line would vectorize the step
-        reason = self._recorder.about["fallback"] = explain(algorithm.name, stop, _SLOWER)
-        fix = describe_stop(stop)[1]
-        is_product = is_mixing_product(stop, program.problem.size)
+        reachable = find_reachable(self._code)
+        if sends := any(list_names(value).intersection(POINT_TO_POINT) for value in reachable):
+            # No change of that line would vectorize the step.
+            graph_break.args = graph_break.args[0], ""
+        reason = self._recorder.about["fallback"] = explain(algorithm.name, graph_break, _SLOWER)
+        fix = describe_graph_break(graph_break)[1]
+        is_product = is_mixing_product(graph_break, program.problem.size)
         has_advice = bool(fix) and not is_product
         has_advice &= not (fix == USE_RNG and program.generators.unseeded)  # that has its warning
-        allows_lockstep = can_undo(reached) and not program.duration and program.links is None
-        undo = prepare_undo(reached) if allows_lockstep else None
+        allows_lockstep = can_undo(reachable) and not program.duration and program.links is None
+        undo = prepare_undo(reachable) if allows_lockstep else None
         has_known_length = not (program.may_stop or program.duration)
         if has_advice and has_known_length:
             self._advise(reason, "per rank" if undo is None else "lockstep", program.steps)
@@ -421,25 +422,25 @@ class _Attempts:
 
             ranks = partial(run_in_lockstep, program)
         algorithm, before = program.algorithm, global_states()
-        is_own = not is_builtin(type(algorithm))
-        is_watched = is_own and backend in ("stacked", "sim")
+        is_user_defined = not is_builtin(type(algorithm))
+        is_watched = is_user_defined and backend in ("stacked", "sim")
         watch = self._variables.watch(path, may_fall_back=not self._must_stay)
         has_tensors = backend == "sim" and isinstance(algorithm, TorchAlgorithm)
         gpu = program.device if has_tensors else None
         try:
             with (
                 nullcontext() if gpu is None else gpu.accept_tensors(),
-                watch_attributes(algorithm) if is_own else nullcontext(),
+                watch_attributes(algorithm) if is_user_defined else nullcontext(),
                 watch if is_watched else nullcontext(),
                 nullcontext() if backend in ("stacked", "sim") else other_threads(),
                 _stop_at_cuda_error() if self._is_tentative else nullcontext(),
             ):
                 outcome = start(ranks, backend=backend, observer=self._recorder)
-        except NotVectorized as stop:
+        except NotVectorized as graph_break:
             set_global_states(before)
             program.instances.reset()
             about.pop("checked", None)
-            if type(stop) is Mismatch:  # the records so far may be wrong
+            if type(graph_break) is Mismatch:  # the records so far may be wrong
                 self._reset_records()
             raise
         except Exception as error:

@@ -211,7 +211,7 @@ class Program:
         algorithm, stacked = self.instances.of(comm.rank), bool(np.ndim(comm.rank))
         batched = stacked and not is_vectorized(algorithm)
         is_guarded = stacked and not self.has_rank_axis
-        has_own_code = not is_builtin(type(algorithm)) or self.problem._has_own_code
+        has_user_code = not is_builtin(type(algorithm)) or self.problem._has_own_code
         is_process = isinstance(comm._clock, WallClock)
         if is_process:
             start = self._prepare_process(comm)
@@ -225,7 +225,7 @@ class Program:
             self._give_generators(comm)
         elif is_guarded:
             self.generators.turn("all ranks")
-        is_watched = has_own_code or bool(algorithm._schedules()) or self.channel is not None
+        is_watched = has_user_code or bool(algorithm._schedules()) or self.channel is not None
         is_watched = is_watched and not self.is_sampled and (not stacked or self._may_draw)
         draws = Draws(self.generators, watches_globals=is_watched)
         subset = self.create_subset_oracle(comm) if self.plan.has_groups else None
@@ -273,7 +273,7 @@ class Program:
             comm._exchanges.begin_step(graphs)
             if self.duration is not None and not (self.is_sampled or is_process):
                 on_host.hold_counts(k)
-            if self.duration is not None and has_own_code and not is_private:
+            if self.duration is not None and has_user_code and not is_private:
                 state = snapshot(state)  # the state before a step may be recorded after it
             if imperfect is not None:
                 return imperfect.take(k, partial(call, k, "step"), state)
@@ -325,7 +325,7 @@ class Program:
                 state = calls.load([*map(partial(self._select_state, comm), range(comm.size))])
             elif stacked and len(set(self.past_draws)) > 1:
                 what = "has drawn different numbers of minibatches on its ranks"
-                raise NotVectorized(what, cure="groups")
+                raise NotVectorized(what, fallback="groups")
             else:
                 state = self.restore(comm, self._correct(start) if batched else start, wrap)
         if process is not None:
@@ -441,14 +441,14 @@ class Program:
     def _correct(self, start: RankStart) -> RankStart:
         """Return the start of all ranks with their exact values, for batched values."""
         assert self.resume is not None
-        if (own := self.resume._rank_states) is None:
+        if (rank_states := self.resume._rank_states) is None:
             return start
-        state = own.correct(start.state)
+        state = rank_states.correct(start.state)
         device = self.device
         must_stay = device is not None and device.stacks_ranks and not device.is_tentative
-        if not (own.is_uniform(state) or must_stay):
-            raise NotVectorized("resumes states that differ in their fields", cure="groups")
-        return start._replace(state=state, layout=own.get_layout(0))
+        if not (rank_states.is_uniform(state) or must_stay):
+            raise NotVectorized("resumes states that differ in their fields", fallback="groups")
+        return start._replace(state=state, layout=rank_states.get_layout(0))
 
     def _select_state(self, comm: Communicator, rank: int) -> State:
         return self._restore_state(comm, select_start(None, self.resume, rank), dict, rank)

@@ -187,7 +187,7 @@ class Reporter:
         return self._share(self.runner.read_iterate())
 
     def copy_extras(self, state: State) -> dict[str, Any] | None:
-        """Return the buffers and attributes of a model that may be judged, on the host."""
+        """Return the buffers and attributes of a model that may be evaluated, on the host."""
         judge = self.judge
         if judge is None or judge.algorithm.measured_rank not in (None, self.comm.rank):
             return None
@@ -235,8 +235,8 @@ class Reporter:
         requests: list[str] = []
         groups: list[str] = []
         is_on_device = program.device is not None and program.device.stacks_ranks
-        is_own = not is_builtin(type(program.algorithm))
-        if program.saves and is_own and self.runner is None and program.device is None:
+        is_user_defined = not is_builtin(type(program.algorithm))
+        if program.saves and is_user_defined and self.runner is None and program.device is None:
             keep |= step == program.first + program.record_every  # to prove what a step adds
         is_borrowed = keep and is_on_device and self._recorder is not None
         needs_state = keep or program.reports_state
@@ -244,8 +244,8 @@ class Reporter:
             state = State(x=x, **self.runner.read_state())
         common = self._view_common(state) if needs_state and self.batched else {}
         if needs_state:
-            own = self._gathered({**state, **dict.fromkeys(common, 0)} if common else state)
-            values, windows, requests, groups = name_handles(own | {"x": x})
+            gathered = self._gathered({**state, **dict.fromkeys(common, 0)} if common else state)
+            values, windows, requests, groups = name_handles(gathered | {"x": x})
         if needs_state and not is_borrowed:
             # A timed run reports every step, and the recorder reads only the last.
             if program.device is not None and not (self._stacked and program.common_duration):
@@ -257,13 +257,13 @@ class Reporter:
         if step == program.steps and self._is_remote:
             self.notes += describe_changed_samples([*program.probes, *list_probes(program.problem)])
         streams = self.save_streams() if keep else []
-        aliases = _find_aliases(state) if keep and is_own else {}
+        aliases = _find_aliases(state) if keep and is_user_defined else {}
         states: list[Any] = []
-        if keep and self._may_resume and is_own and self.runner is None:
+        if keep and self._may_resume and is_user_defined and self.runner is None:
             states, described = self._describe_ranks(state)
             fields |= described
         unsaved = self._list_unsaved(requests) if keep else []
-        if keep and self._may_resume and (is_own or program.saves):
+        if keep and self._may_resume and (is_user_defined or program.saves):
             is_live = program.device is None and not (windows or requests or groups)
             fields["loss"], is_in_copy = self._prove(states if is_live else [], values, fields)
             unsaved += [f"a part of the state ({fields['loss']})"] if is_in_copy else []
@@ -277,7 +277,7 @@ class Reporter:
             aliases,
             windows,
             keep,
-            [*self.notes, *self._clock.warnings, *fallbacks, *self._list_doubts()],
+            [*self.notes, *self._clock.warnings, *fallbacks, *self._list_warnings()],
             rounds=self._count_rounds(),
             wall_time=self._clock.now() if self.omits_waits else None,
             graphs=[log.graphs for log in logs if log.graphs is not None],
@@ -300,7 +300,7 @@ class Reporter:
         self._clock.observe(step, report)
 
     def _check_common(self, state: State) -> None:
-        """Refuse an array that is held once, if the history cannot have it for each rank."""
+        """Refuse an array that is stored once, if the history cannot have it for each rank."""
         for name in _list_common(state):
             what = f"The field {name!r} of the state, for each rank in the history,"
             check_fits(self.comm.size * state[name].nbytes, what)
@@ -342,7 +342,7 @@ class Reporter:
         self._reported_files = count
         return merge_files(blocks)
 
-    def _list_doubts(self) -> list[str]:
+    def _list_warnings(self) -> list[str]:
         """Warn of a window that is opened anew, since checkpoints up to 0.7 do not list theirs."""
         past = self.program.resume
         if past is None or self.windows is None or "unsaved" in past.about or not past.step:
@@ -416,13 +416,25 @@ class Reporter:
         if type(state) is State:
             state = state._values
         if not isinstance(state, (dict, Mapping)) or "x" not in state:
-            found = f"the fields {list(state)}" if isinstance(state, Mapping) else repr(type(state))
+            description = (
+                f"the fields {list(state)}" if isinstance(state, Mapping) else repr(type(state))
+            )
             name = self.program.algorithm.name
-            raise ArgumentError(f"{name} returned {found}; init and step must return State(x=...)")
-        own = state["x"]
+            raise ArgumentError(
+                f"{name} returned {description}; init and step must return State(x=...)"
+            )
+        iterate = state["x"]
         if self.batched:
-            own = stacked(own) if type(own) is Batched else gather_state(own, self.comm.size)
-        x = own if type(own) is np.ndarray or is_device_array(own) else np.array(own)
+            iterate = (
+                stacked(iterate)
+                if type(iterate) is Batched
+                else gather_state(iterate, self.comm.size)
+            )
+        x = (
+            iterate
+            if type(iterate) is np.ndarray or is_device_array(iterate)
+            else np.array(iterate)
+        )
         if x.shape != self._shape:
             shape, right = x.shape[1:] if self.batched else x.shape, self._shape[-1:]
             wrong = f"returned x of shape {shape}, but each rank's x must have shape {right}"
@@ -451,5 +463,5 @@ def _find_aliases(state: State) -> dict[str, str]:
     """Return the fields that a change in place to an earlier field changes too."""
     first: dict[int, str] = {}
     arrays = {name: one for name, one in state.items() if isinstance(one, np.ndarray)}
-    found = {name: first.setdefault(id(one), name) for name, one in arrays.items()}
-    return {name: earlier for name, earlier in found.items() if name != earlier}
+    first_names = {name: first.setdefault(id(one), name) for name, one in arrays.items()}
+    return {name: earlier for name, earlier in first_names.items() if name != earlier}

@@ -34,7 +34,7 @@ _NEED_WRITABLE = {"as_tensor", "from_numpy"}
 
 
 @contextmanager
-def rewind_on_stop(
+def rewind_on_graph_break(
     reached: list[Any],
     others: Sequence[Any],
     callbacks: Sequence[Any],

@@ -35,14 +35,14 @@ class DeviceMeter:
     """Measures iterates on a device; see :class:`Meter` for the other arguments."""
 
     def __init__(
-        self, device: ArrayDevice, judged: Judged, optimum: bool, call: Callable[..., Any]
+        self, device: ArrayDevice, evaluated: Judged, optimum: bool, call: Callable[..., Any]
     ) -> None:
         self._device = device
-        self._problem = problem = judged.problem
+        self._problem = problem = evaluated.problem
         self._members = (
-            np.arange(problem.size) if judged.mask is None else np.flatnonzero(judged.mask)
+            np.arange(problem.size) if evaluated.mask is None else np.flatnonzero(evaluated.mask)
         )
-        self._ranks = self._members if judged.rank is None else np.array([judged.rank])
+        self._ranks = self._members if evaluated.rank is None else np.array([evaluated.rank])
         self._call = call
         self._optimum = problem.optimum.ravel() if optimum else None
 
@@ -57,7 +57,7 @@ class DeviceMeter:
         squares = {name: np.square(blocks).sum(axis=0) for name, blocks in norms.items()}
         norm = math.sqrt(squares.pop("norm").sum())
         columns |= dict.fromkeys(("change", "distance", "worst_distance"), math.nan)
-        columns |= {name: math.sqrt(own.sum()) for name, own in squares.items()}
+        columns |= {name: math.sqrt(parts.sum()) for name, parts in squares.items()}
         columns["consensus_error"] = columns.pop("members", columns["consensus_error"])
         columns["alive"] = len(self._members)
         if self._optimum is not None:
@@ -93,7 +93,7 @@ class DeviceMeter:
             for name, origin in origins.items():
                 if origin is not None:
                     norms[name].append(np.linalg.norm(block - origin, axis=1))
-        joined = {name: _join(own).reshape(len(own), -1) for name, own in norms.items()}
+        joined = {name: _join(parts).reshape(len(parts), -1) for name, parts in norms.items()}
         return _join(means), joined
 
     def _evaluate(self, mean: Any, norms: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:

@@ -131,7 +131,7 @@ def describe_rise(method: str, columns: _Columns, about: Mapping[str, Any]) -> s
         columns: All records of a run that has not diverged.
         about: Its "replaced" and "channel", if it has them.
     """
-    # An own objective may be one to maximize, and an attack is meant to do harm.
+    # A user-defined objective may be one to maximize, and an attack is meant to do harm.
     if "objective" in about.get("replaced", ()) or "channel" in about:
         return None
     values = columns["objective"]

@@ -54,15 +54,15 @@ class Meter:
 
     def __init__(
         self,
-        judged: Judged,
+        evaluated: Judged,
         optimum: bool,
         call: Callable[..., Any],
         previous: Any = None,
         *,
         defers: bool = True,
     ) -> None:
-        problem = judged.problem
-        self._judged = judged
+        problem = evaluated.problem
+        self._judged = evaluated
         self._optimum = optimum
         self._call = call if problem._has_own_code else None
         defers = defers and problem._takes_batches
@@ -78,11 +78,11 @@ class Meter:
         self._spreads: list[Columns] = []
         self._values: list[Columns] = []
 
-    def add(self, X: Any, judged: Judged) -> None:
+    def add(self, X: Any, evaluated: Judged) -> None:
         """Queue the iterates, an array (n, dim) or `Rows`; they must not change afterwards."""
-        if judged is not self._judged:
+        if evaluated is not self._judged:
             self._flush()
-            self._judged = judged
+            self._judged = evaluated
             self._slope_at_optimum = None
         self._iterates.append(X)
         if len(self._iterates) >= self._most_iterates:
@@ -107,7 +107,7 @@ class Meter:
         self._spreads.append(columns)
 
     def add_unjudged(self, X: Array, alive: int) -> None:
-        """Add a record at which no model can be judged."""
+        """Add a record at which no model can be evaluated."""
         values = dict.fromkeys(("objective", "gap", "grad_norm"), math.nan)
         self.add_measured(_NOBODY | values | {"alive": alive})
         self._previous = X

@@ -182,7 +182,7 @@ class HistoryRecorder:
         if step > records.latest:
             records.add(step, self._costs.add_up(step, *counters), x, None, state)
             if records.stop is not None:
-                records.judge_stop(has_iterates=True)
+                records.check_stop_rule(has_iterates=True)
             self._show(step)
         elif step in self.effects:
             self.effects[step]()
@@ -238,10 +238,10 @@ class HistoryRecorder:
                 self._count_ended(observation)
                 is_last = self.duration is not None and observation.step == self.duration.records
                 reports = Reports(observation)
-                stops = self._record(reports) or is_last
+                should_stop = self._record(reports) or is_last
                 if reports.first.is_borrowed and self.checkpoint is None:
-                    _settle_state(reports, is_needed=stops or self.records.has_ended)
-                return stops
+                    _settle_state(reports, is_needed=should_stop or self.records.has_ended)
+                return should_stop
             for steps, selected in self._timer.select(observation):
                 if self._record(Reports(selected), steps):
                     return True
@@ -293,7 +293,7 @@ class HistoryRecorder:
         if first.is_borrowed and self.checkpoint is not None:
             _settle_state(reports, is_needed=True)  # only now, so that the host never holds two
         if not first.is_extra:
-            records.judge_stop(has_iterates=first.summary is None)
+            records.check_stop_rule(has_iterates=first.summary is None)
         self._reported = len(records.rows)
         if first.summary is not None and reports.observation.time > _LONG_RUN:
             for message in self._list_new_warnings():
@@ -355,8 +355,8 @@ class HistoryRecorder:
                 history._previous = np.empty(0) if first.is_extra else None  # the parts have it
                 history._norm = self._find_regular_norm(is_extra=first.is_extra)
             elif first.is_extra:
-                own = [report.summary.previous for report in reports.each if report.summary]
-                history._previous = np.stack(own) if own else _stack_on_host(before)
+                previous = [report.summary.previous for report in reports.each if report.summary]
+                history._previous = np.stack(previous) if previous else _stack_on_host(before)
             self._writer.save(history)
             if first.is_saved and self.has_log:
                 log_line(f"saved step {step} to {self.checkpoint.path} after a signal")
@@ -463,8 +463,8 @@ class HistoryRecorder:
         messages = dict.fromkeys(text for report in reports for text in report.warnings)
         dtypes = [report.state["x"].dtype for report in reports if "x" in report.state]
         dtypes += [report.summary.dtype for report in reports if report.summary]
-        for own in dtypes:
-            messages[describe_widening(self.about["algorithm"], dtype, own)] = None
+        for state_dtype in dtypes:
+            messages[describe_widening(self.about["algorithm"], dtype, state_dtype)] = None
         messages |= dict.fromkeys(report.summary.warning for report in reports if report.summary)
         messages[self.records.effects.warning] = None
         new = [message for message in messages if message and message not in self._warned]
@@ -529,7 +529,7 @@ class HistoryRecorder:
         return history
 
     def _gather_state(self, reports: Reports) -> dict[str, Any]:
-        """Return the state of a history; a large one takes the place of the ranks' values."""
+        """Return the state of a history; a large one replaces the ranks' values."""
         records = self.records
         is_reused = reports.observation.stacked or (self.duration and not records.has_ended)
         if self._is_large and not is_reused:

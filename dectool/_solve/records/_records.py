@@ -36,7 +36,7 @@ from dectool.metrics import (
     Metrics,
     _average_rows,
     _is_of_mean,
-    _measure_own,
+    _measure_user_metrics,
     _norms,
     _takes_state,
     _widen,
@@ -54,7 +54,7 @@ _MANY = 1 << 18
 
 @dataclass(slots=True)
 class Row:
-    """What the meter does not keep of a record; ``norm`` is that of the judged iterates."""
+    """What the meter does not keep of a record; ``norm`` is that of the evaluated iterates."""
 
     number: int
     norm: float
@@ -202,7 +202,7 @@ class Records:
 
         Without reports, the metrics read ``state``.
         """
-        judged = self.among if reports is None else self._find_survivors(reports.alive)
+        evaluated = self.among if reports is None else self._find_survivors(reports.alive)
         summary = None if reports is None else reports.first.summary
         if self.is_large and x is not None:
             x = Rows(x)
@@ -214,7 +214,7 @@ class Records:
             self._meter.add_measured(summary.columns)
             norm = summary.norm
             nonfinite = summary.nonfinite
-        elif judged is None:
+        elif evaluated is None:
             alive = (
                 0
                 if reports is None or reports.alive is None
@@ -222,27 +222,27 @@ class Records:
             )
             self._meter.add_unjudged(x, int(alive))
         else:
-            rows = judged.models(x)
+            rows = evaluated.models(x)
             if self.judge is None or reports is None:
-                self._meter.add(x, judged)
+                self._meter.add(x, evaluated)
             else:  # the meter evaluates a `Network` at once
-                with judged_model.set(self._choose_model(reports, judged, x)):
-                    self._meter.add(x, judged)
+                with judged_model.set(self._choose_model(reports, evaluated, x)):
+                    self._meter.add(x, evaluated)
             norm = _norm(rows)
             if not norm < math.inf and not (is_finite := _find_finite(rows)).all():
-                nonfinite = judged.models(self.problem.ranks)[np.argmin(is_finite)]
-        own = {}
+                nonfinite = evaluated.models(self.problem.ranks)[np.argmin(is_finite)]
+        user_metrics = {}
         if self.metrics:
             if self._of_state and reports:
                 state = LazyFields(reports.list_fields(), partial(self._gather, reports))
             mean = None if summary is None else summary.mean
-            judged = judged if nonfinite is None else None
+            evaluated = evaluated if nonfinite is None else None
             mask = None if reports is None else reports.alive
             is_needed = mean is None or len(self._of_mean) < len(self.metrics)
             points = to_host(x) if is_needed else None
-            own = self.measure_own(points, judged, state, mean, alive=mask)
+            user_metrics = self.measure_user_metrics(points, evaluated, state, mean, alive=mask)
         # No call comes between these, at which Python would raise an interrupt.
-        self.rows += [Row(number, norm, costs, own)]
+        self.rows += [Row(number, norm, costs, user_metrics)]
         self.latest = number
         self._before = self.x if "change" in self.limits else None
         self.x = x
@@ -260,13 +260,13 @@ class Records:
         with judged_model.set(reports and self._choose_model(reports, self.among, x)):
             return x, self._device_meter.measure(x, self.x if self.rows else self.previous)
 
-    def _choose_model(self, reports: Reports, judged: Judged, x: Any) -> JudgedModel | None:
+    def _choose_model(self, reports: Reports, evaluated: Judged, x: Any) -> JudgedModel | None:
         """Return the buffers and attributes with which a ``TorchAlgorithm`` is evaluated."""
         if self.judge is None:
             return None
         given = reports.observation.values
-        extras = [given[rank].extras for rank in judged.models(self.problem.ranks)]
-        return self.judge.choose(extras, judged.models(x))
+        extras = [given[rank].extras for rank in evaluated.models(self.problem.ranks)]
+        return self.judge.choose(extras, evaluated.models(x))
 
     def gather_state(self, reports: Reports) -> dict[str, Any]:
         """Return the state that some reports have, on the host."""
@@ -276,7 +276,7 @@ class Records:
         field = reports.gather(name)
         return field if self._device_meter is None else map_arrays(to_host, field)
 
-    def judge_stop(self, *, has_iterates: bool) -> None:
+    def check_stop_rule(self, *, has_iterates: bool) -> None:
         """Decide whether the run stops at the latest record."""
         if self.stop is not None and self.status == "completed":
             is_waiting = has_iterates and self._device_meter is None
@@ -301,32 +301,38 @@ class Records:
         negligible = max(self.limits.get("gap", 0.0), 1e-6 * max(start["objective"], 1.0))
         return expected > negligible and start["gap"] < 1e-4 * min(expected, slope * slope)
 
-    def extend(self, X: Array, costs: Columns, own: list[dict[str, Any]] | None = None) -> None:
+    def extend(
+        self, X: Array, costs: Columns, user_metrics: list[dict[str, Any]] | None = None
+    ) -> None:
         """Add the iterates (records, n, dim) and their costs, up to the end of the run.
 
-        ``own`` has the user's metrics of each record, if they have needed its state.
+        ``user_metrics`` has the user's metrics of each record, if they have needed its state.
         """
         mask = self.among.mask if self.among.rank is None else np.array([self.among.rank])
-        judged = np.asarray(X if mask is None else X[:, mask], np.float64)
-        is_finite = np.isfinite(judged).all(axis=(1, 2))
+        iterates = np.asarray(X if mask is None else X[:, mask], np.float64)
+        is_finite = np.isfinite(iterates).all(axis=(1, 2))
         finite = len(X) if is_finite.all() else int(is_finite.argmin())
         X = X[: finite + 1]
         if not self.metrics:
-            own = [{}] * finite
-        elif own is None and self._of_mean:
-            own = [self.measure_own(x, self.among, None) for x in X[:finite]]
-        elif own is None:  # what that method prepares takes longer than a simple metric
+            user_metrics = [{}] * finite
+        elif user_metrics is None and self._of_mean:
+            user_metrics = [self.measure_user_metrics(x, self.among, None) for x in X[:finite]]
+        elif user_metrics is None:  # what that method prepares takes longer than a simple metric
             points = X[:finite].reshape(finite, self.problem.size, *self.problem.shape)
-            own = [_measure_own(self.metrics, x, self.among.mask) for x in points]
-            for values in own:
+            user_metrics = [_measure_user_metrics(self.metrics, x, self.among.mask) for x in points]
+            for values in user_metrics:
                 self._check_shapes(values)
-        own = own[:finite] + [self.measure_own(x, None, None) for x in X[finite:]]
+        user_metrics = user_metrics[:finite] + [
+            self.measure_user_metrics(x, None, None) for x in X[finite:]
+        ]
         spent = zip(*(costs[name].tolist() for name in COSTS), strict=True)
         first = len(self.rows)
-        self.rows += map(Row, costs["step"].tolist(), _norms(judged), spent, own, strict=False)
+        self.rows += map(
+            Row, costs["step"].tolist(), _norms(iterates), spent, user_metrics, strict=False
+        )
         self.latest = self.rows[-1].number
         block = self._meter.extend(X, at_once=bool(self.limits))
-        block = costs | block | self._tabulate_own(own)
+        block = costs | block | self._tabulate_user_metrics(user_metrics)
         are_met = [read_error(block, name)[:finite] <= most for name, most in self.limits.items()]
         if are_met and (is_met := np.all(are_met, axis=0)).any():
             self.truncate(first + int(is_met.argmax()) + 1, None)
@@ -358,7 +364,7 @@ class Records:
             self.cause = cause
 
     def _measure_norm(self, X: Array) -> float:
-        """Return the norm of the judged iterates, given those of all ranks on the host."""
+        """Return the norm of the evaluated iterates, given those of all ranks on the host."""
         rows: Any = X if X.size <= _MANY else Rows(X)
         return _norm(self.among.models(rows))
 
@@ -379,7 +385,7 @@ class Records:
         new = dict(zip(COSTS, map(np.array, spent), strict=False)) | self._meter.complete()
         if self.may_repeat:  # where no step has ended, 0 would pass for convergence
             new["change"] = np.where(np.diff(new["step"], prepend=-1), new["change"], math.nan)
-        new |= self._tabulate_own([row.own for row in self.rows])
+        new |= self._tabulate_user_metrics([row.own for row in self.rows])
         past = {} if self.resume is None else self.resume.records
         if (
             self.resume is not None
@@ -396,10 +402,10 @@ class Records:
         if not missing:
             return
         if history._has_state:
-            values = self.measure_own(history.state["x"], self.among, history.state)
+            values = self.measure_user_metrics(history.state["x"], self.among, history.state)
         else:
-            values = self.measure_own(None, self.among, None, history.mean)
-        for name, new in self._tabulate_own([values]).items():
+            values = self.measure_user_metrics(None, self.among, None, history.mean)
+        for name, new in self._tabulate_user_metrics([values]).items():
             if name in missing:
                 old = history.records.get(name, np.full(len(history), math.nan))
                 history.records |= join_columns([{name: old[:-1]}, {name: new}])
@@ -417,9 +423,13 @@ class Records:
 
     def _exceeds_limits(self, x: Any, before: Array | None) -> bool:
         """Return whether the run surely goes on, so that its record can wait for its block."""
-        own = self.rows[-1].own
+        user_metrics = self.rows[-1].own
         for name, limit in self.limits.items():
-            if own[name] > limit if name in own else self._meter.exceeds(name, limit, x, before):
+            if (
+                user_metrics[name] > limit
+                if name in user_metrics
+                else self._meter.exceeds(name, limit, x, before)
+            ):
                 return True
         return False
 
@@ -436,16 +446,16 @@ class Records:
             self._survivors[ranks] = judged_by(self.problem, ranks)
         return self._survivors.get(ranks)
 
-    def measure_own(
+    def measure_user_metrics(
         self,
         x: Any,
-        judged: Judged | None,
+        evaluated: Judged | None,
         state: Mapping[str, Any] | None,
         mean: Any = None,
         alive: Array | None = None,
     ) -> dict[str, Any]:
-        """Return the user's metrics; they are NaN without ranks to judge, or without iterates."""
-        if not self.metrics or judged is None:
+        """Return the user's metrics; they are NaN without iterates or ranks to evaluate."""
+        if not self.metrics or evaluated is None:
             return dict.fromkeys(self.metrics, math.nan)
         of_iterates: dict[str, Any] = dict(self.metrics)
         for name in self._of_state:
@@ -455,15 +465,15 @@ class Records:
         shape = -1, *self.problem.shape
         if of_mean and mean is None:
             rows: Any = Rows(x)
-            mean = _average_rows(judged.models(rows))
+            mean = _average_rows(evaluated.models(rows))
 
         def measure() -> dict[str, Any]:
             record = dict.fromkeys(self.metrics, math.nan)
             if x is not None:
                 X = x if isinstance(x, Rows) else x.reshape(shape)
-                record |= _measure_own(of_iterates, X, judged.mask)
+                record |= _measure_user_metrics(of_iterates, X, evaluated.mask)
             if of_mean:
-                record |= _measure_own(of_mean, to_host(mean).reshape(shape))
+                record |= _measure_user_metrics(of_mean, to_host(mean).reshape(shape))
             return record
 
         with metric_device.set(None if self.device is None else self.device.open):
@@ -496,8 +506,8 @@ class Records:
         if shape and name not in self._blanks:
             self._blanks[name] = np.broadcast_to(value.dtype.type(math.nan), shape)
 
-    def _tabulate_own(self, own: list[dict[str, Any]]) -> Columns:
-        columns = {name: [record[name] for record in own] for name in self.metrics}
+    def _tabulate_user_metrics(self, user_metrics: list[dict[str, Any]]) -> Columns:
+        columns = {name: [record[name] for record in user_metrics] for name in self.metrics}
         for name, blank in self._blanks.items():
             columns[name] = [blank if type(value) is float else value for value in columns[name]]
         return {name: np.array(values) for name, values in columns.items()}

@@ -102,7 +102,7 @@ def _find_caches(*, only_libraries: bool = False) -> tuple[str, ...]:
     )
 
 
-def _is_own_call() -> bool:
+def _is_internal_call() -> bool:
     """Return whether dectool uses a file for itself, as for its keys and checkpoints."""
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
@@ -183,7 +183,7 @@ class DryFiles:
 
     def _is_own_file(self) -> bool:
         """Return whether the caller gets the real file; a check diverts dectool's saves too."""
-        return self.phase is not Phase.CHECK and _is_own_call()
+        return self.phase is not Phase.CHECK and _is_internal_call()
 
     def _make_directory(self) -> str:
         os.makedirs(self._directory, 0o700, exist_ok=True)  # hosts purge their temporary files

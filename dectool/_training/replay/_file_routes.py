@@ -24,7 +24,7 @@ from typing import IO, Any, final
 
 from dectool._training._script_patches import FILES
 from dectool._training.replay import _databases
-from dectool._training.replay._dry_files import DryFiles, Phase, _is_own_call
+from dectool._training.replay._dry_files import DryFiles, Phase, _is_internal_call
 from dectool._training.replay._earlier_versions import is_version, versions
 from dectool._training.replay._overlay import PathArg, ScandirIterator
 from dectool._utils._scopes import set_attribute
@@ -55,7 +55,7 @@ def _look_up(module: str, name: str) -> object:
 
 @final
 class _RoutedFunction:
-    """Takes the place of a function; like a built-in one, it does not become a method.
+    """Replaces a function; like a built-in one, it does not become a method.
 
     Args:
         module: The function's module.
@@ -70,11 +70,11 @@ class _RoutedFunction:
         self._function = getattr(module, name)
         self._route = route
         self._keywords = keywords
-        self._place = module.__name__, name
+        self._location = module.__name__, name
         functools.update_wrapper(self, self._function)
 
     def __reduce__(self) -> tuple[object, ...]:
-        return _look_up, self._place
+        return _look_up, self._location
 
     def __call__(self, /, *args: object, **named: object) -> object:
         files = active
@@ -139,7 +139,7 @@ def _load_model(
 
 def _is_listed(name: str | bytes) -> bool:
     """Hide earlier versions from a script, which would take them for its checkpoints."""
-    return not is_version(name) or _is_own_call()
+    return not is_version(name) or _is_internal_call()
 
 
 def _listdir(files: DryFiles, call: Callable[..., Any], path: PathArg = ".") -> object:
@@ -460,8 +460,8 @@ _NATIVE_METHODS = {
 """By module, the methods that write the path in their first argument from native code."""
 
 
-def _route_native(place: str, module: ModuleType) -> None:
-    *path, name = place.split(".")
+def _route_native(qualname: str, module: ModuleType) -> None:
+    *path, name = qualname.split(".")
     kind = functools.reduce(getattr, path, module)
     write = getattr(kind, name)
 
@@ -486,9 +486,9 @@ def install() -> None:
     It takes the ``id`` of every global variable of every module, which is an audit event. So call
     it before an audit hook is added, and before the ranks are forked.
     """
-    for module, places in _NATIVE_METHODS.items():
-        for place in places:
-            when_imported(module, functools.partial(_route_native, place))
+    for module, qualnames in _NATIVE_METHODS.items():
+        for qualname in qualnames:
+            when_imported(module, functools.partial(_route_native, qualname))
     for module, routes in _ROUTES.items():
         when_imported(module, functools.partial(_replace, routes))
 

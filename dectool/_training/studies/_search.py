@@ -70,7 +70,7 @@ def _start_baseline(session: StudySession) -> None:
     if any(run.status != "failed" for run in session.train(same)):
         return
     # Other strategies may survive the faults that end the baseline.
-    if any(place.settings.get("faults") for place in session.places):
+    if any(environment.settings.get("faults") for environment in session.places):
         return
     others = session.train([request for request in requests if request.key[0] == first[0]])
     if all(run.status == "failed" for run in others):
@@ -96,55 +96,53 @@ def _extend(session: StudySession) -> Iterator[RunRequest]:
     """Yield the next runs of each strategy that could still change the answer."""
     ranking = session.compare().ranking()
     for judge in _list_judges(ranking):
-        for standing in judge.list_open():
-            key = standing.runs[0].key
-            if standing.runs[0].length != session.get_length(key):
+        for entry in judge.list_open():
+            key = entry.runs[0].key
+            if entry.runs[0].length != session.get_length(key):
                 continue  # it has been lengthened
-            seeds = [*_add_seeds(session, standing, judge._base)]
-            is_equal = standing.quality in (AS_GOOD, BETTER)
-            is_close = ranking._sign * standing.difference < judge.margin
-            if is_equal or (is_close and seeds and standing.quality != WORSE):
+            seeds = [*_add_seeds(session, entry, judge._base)]
+            is_equal = entry.quality in (AS_GOOD, BETTER)
+            is_close = ranking._sign * entry.difference < judge.margin
+            if is_equal or (is_close and seeds and entry.quality != WORSE):
                 yield from seeds
-            elif longer := _lengthen(session, ranking, judge, standing):
+            elif longer := _lengthen(session, ranking, judge, entry):
                 yield from longer
-            elif standing.quality == UNDECIDED:
+            elif entry.quality == UNDECIDED:
                 yield from seeds
 
 
-def _add_seeds(session: StudySession, standing: Standing, base: Standing) -> Iterator[RunRequest]:
-    count = next((count for count in _SEEDS if count > len(standing.runs)), 0)
-    for seed, own in itertools.product(range(count), (base, standing)):
-        request = RunRequest(own.runs[0].key, seed, own.runs[0].length)
+def _add_seeds(session: StudySession, entry: Standing, base: Standing) -> Iterator[RunRequest]:
+    count = next((count for count in _SEEDS if count > len(entry.runs)), 0)
+    for seed, compared in itertools.product(range(count), (base, entry)):
+        request = RunRequest(compared.runs[0].key, seed, compared.runs[0].length)
         if request not in session.done:
             yield request
 
 
 def _lengthen(
-    session: StudySession, ranking: Ranking, judge: WholeRunJudge, standing: Standing
+    session: StudySession, ranking: Ranking, judge: WholeRunJudge, entry: Standing
 ) -> list[RunRequest]:
     """Return the next longer run with one seed or, if that ends as well, with the other seeds."""
-    key = standing.runs[0].key
+    key = entry.runs[0].key
     seeds = session.study.seeds
-    if session.own_length is None or not standing.length:
+    if session.own_length is None or not entry.length:
         return []
-    own = session.done[RunRequest(key, seeds[0], session.study.steps)]
-    if own.status != "completed":
+    full_run = session.done[RunRequest(key, seeds[0], session.study.steps)]
+    if full_run.status != "completed":
         return []
     # One seed stands for all, so its own luck is taken out.
-    luck = (
-        _find_deficit(ranking, standing.runs[0], judge._base) - ranking._sign * standing.difference
-    )
-    previous = standing.runs[0]
-    limit = standing.length * judge.find_time_limit() / standing.time
+    luck = _find_deficit(ranking, entry.runs[0], judge._base) - ranking._sign * entry.difference
+    previous = entry.runs[0]
+    limit = entry.length * judge.find_time_limit() / entry.time
     reason = "a longer run loses its lead"
-    for length in _list_lengths(session, own, ranking.metric, standing.length, limit):
+    for length in _list_lengths(session, full_run, ranking.metric, entry.length, limit):
         if (request := RunRequest(key, seeds[0], length)) not in session.done:
             return [request]
         run = session.done[request]
         if run.status != "completed":
             reason = f"a run of length {length} has {run.status}"
             break
-        if _run.count_steps([run]) <= _run.count_steps([own]):
+        if _run.count_steps([run]) <= _run.count_steps([full_run]):
             session.notes.append(
                 f"A length of {length} gave {run.algorithm} no more steps than one of "
                 f"{session.own_length}, so no longer run was tried."
@@ -157,27 +155,25 @@ def _lengthen(
         ):
             session.lengths[key] = length
             return [RunRequest(key, seed, length) for seed in seeds]
-        if length >= 2 * standing.length and deficit >= _find_deficit(
-            ranking, previous, judge._base
-        ):
+        if length >= 2 * entry.length and deficit >= _find_deficit(ranking, previous, judge._base):
             reason = f"a run {length / session.own_length:.2g} times as long ends no better"
             break
         if length >= _LONGER[-1] * session.own_length:
             reason = f"so does a run {_LONGER[-1]:g} times as long"
-    if standing.quality == WORSE:
+    if entry.quality == WORSE:
         session.exhausted[", ".join(key)] = reason
     return []
 
 
 def _list_lengths(
-    session: StudySession, own: Run, metric: str, above: int, limit: float
+    session: StudySession, full_run: Run, metric: str, above: int, limit: float
 ) -> list[int]:
     """Return the lengths to try, up to a limit; in steps, they end with a round and a metric."""
     given = session.own_length or 1
     unit = 1
-    if _counts_steps(_run.final(own, "step"), given):
-        rounds = as_strategy(session.settings[own.key][0].strategy).round_length or 1
-        units = (math.lcm(rounds, _find_interval(own, metric)), rounds, 1)
+    if _counts_steps(_run.final(full_run, "step"), given):
+        rounds = as_strategy(session.settings[full_run.key][0].strategy).round_length or 1
+        units = (math.lcm(rounds, _find_interval(full_run, metric)), rounds, 1)
         unit = next(unit for unit in units if unit <= given)
     lengths = [unit * math.ceil(factor * given / unit) for factor in _LONGER]
     longest = min(lengths[-1], unit * int(limit / unit))
@@ -225,14 +221,18 @@ def _equalize(session: StudySession, probes: Sequence[Run]) -> dict[Key, int]:
     baseline = study.entries[0].name
     timed = [run for run in probes if run.records and len(run.records["step"])]
     lengths = {}
-    for place in session.places:
-        here = [run for run in timed if any(place is other for other in session.places_of[run.key])]
-        own = [run for run in here if run.algorithm == baseline]
+    for environment in session.places:
+        here = [
+            run
+            for run in timed
+            if any(environment is other for other in session.places_of[run.key])
+        ]
+        baseline_runs = [run for run in here if run.algorithm == baseline]
         # A script may stop early when its loss is NaN.
-        own = [run for run in own if run.status == "completed"] or own
-        if not own:
+        baseline_runs = [run for run in baseline_runs if run.status == "completed"] or baseline_runs
+        if not baseline_runs:
             continue
-        if not (budget := median(_run.final(run, "time") for run in own)):
+        if not (budget := median(_run.final(run, "time") for run in baseline_runs)):
             raise ArgumentError(
                 "equal='time' needs a baseline that takes time; pass a network and a compute "
                 "model, or equal='steps'"

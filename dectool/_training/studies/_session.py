@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 _HELD_OUT = re.compile(r"val|test|held", re.IGNORECASE)
 
 Key = tuple[str, ...]
-"""The :attr:`Run.key` of a strategy with its swept values in one place."""
+"""The :attr:`Run.key` of a strategy with its swept values in one environment."""
 
 
 class RunRequest(NamedTuple):
@@ -42,10 +42,10 @@ class StudySession:
 
     Attributes:
         study: What is trained.
-        places: Where.
+        places: The environments to run in.
         about: Metadata of the comparison.
-        settings: The strategy and the place of each key.
-        places_of: All places of each key; several if its strategy has its own topology.
+        settings: The strategy and the environment of each key.
+        places_of: All environments of each key; several if its strategy has its own topology.
         done: The finished runs.
         lengths: The length at which a setting is ranked, unless it is the user's.
         exhausted: By setting, why no longer run is tried.
@@ -56,20 +56,20 @@ class StudySession:
     def __init__(
         self,
         study: Study,
-        places: Sequence[RunEnvironment],
+        environments: Sequence[RunEnvironment],
         about: Mapping[str, Any],
         execution: Execution,
         workers: WorkerPool,
     ) -> None:
         self.study = study
-        self.places = places
+        self.places = environments
         self.about = dict(about)
         self.settings: dict[Key, tuple[StrategyEntry, RunEnvironment]] = {}
         self.places_of: dict[Key, list[RunEnvironment]] = {}
-        for entry, place in itertools.product(study.entries, places):
-            key = study.make_trial(entry, place, 0).run.key
-            self.settings[key] = entry, place
-            self.places_of.setdefault(key, []).append(place)
+        for entry, environment in itertools.product(study.entries, environments):
+            key = study.make_trial(entry, environment, 0).run.key
+            self.settings[key] = entry, environment
+            self.places_of.setdefault(key, []).append(environment)
         self.done: dict[RunRequest, Run] = {}
         self.lengths: dict[Key, int] = {}
         self.exhausted: dict[str, str] = {}
@@ -122,8 +122,8 @@ class StudySession:
         records["bytes"] = records["bytes"] * self.settings[run.key][1].scale
         run = replace(run, records=records)
         # A loss that merely appears in a script's output may rise as the model overfits.
-        judged = ["loss", *study.metrics] if study.describe else [*records]
-        run = replace(run, status="diverged" if _has_diverged(run, judged) else "completed")
+        evaluated = ["loss", *study.metrics] if study.describe else [*records]
+        run = replace(run, status="diverged" if _has_diverged(run, evaluated) else "completed")
         self._warnings.update(dict.fromkeys(outcome.get("warnings", "").splitlines()))
         self._unseen = [name for name in self._unseen if name not in records]
         if self._unseen and run.status == "completed":
@@ -173,7 +173,7 @@ class StudySession:
     def compare(self) -> Comparison:
         """Return the comparison of the finished runs, without notes and other bandwidths."""
         runs, others = ([self.done[request] for request in part] for part in self._sort())
-        has_faults = any(place.settings.get("faults") for place in self.places)
+        has_faults = any(environment.settings.get("faults") for environment in self.places)
         about = {
             **self.about,
             "problem": self.study.trainer.name,

@@ -31,7 +31,7 @@ from dectool._user_code.hashing._opaque_objects import list_hidden
 from dectool._utils._optional import is_tensor
 from dectool._utils._types import Array
 
-Place = tuple[str, ...]
+Location = tuple[str, ...]
 """The name of a module, then that of a variable, then those of attributes."""
 
 _NUMBERS = frozenset({type(None), bool, int, float})
@@ -40,22 +40,24 @@ _SAMPLED = 1024
 """About how many elements of an array on a GPU are read."""
 
 
-def locate(value: Any, modules: Container[str]) -> Place | None:
+def locate(value: Any, modules: Container[str]) -> Location | None:
     """Return where one of some modules defines a function or a class, if it is still there."""
     if type(value) is FunctionType:
         # Unlike __module__ and __qualname__, these are not replaced by functools.wraps.
-        place = (str(value.__globals__.get("__name__")), *value.__code__.co_qualname.split("."))
+        location = (str(value.__globals__.get("__name__")), *value.__code__.co_qualname.split("."))
     elif issubclass(type(value), type):
-        place = (str(value.__module__), *value.__qualname__.split("."))
+        location = (str(value.__module__), *value.__qualname__.split("."))
     else:
         return None
-    return place if place[0] in modules and look_up(place) is value else None
+    return location if location[0] in modules and look_up(location) is value else None
 
 
-def look_up(place: Place) -> Any:
-    """Return what a loaded module has in a place, without running its code; else ``None``."""
-    module = sys.modules.get(place[0])
-    return reduce(lambda owner, name: getattr(owner, "__dict__", {}).get(name), place[1:], module)
+def look_up(location: Location) -> Any:
+    """Return what a loaded module has in a location, without running its code; else ``None``."""
+    module = sys.modules.get(location[0])
+    return reduce(
+        lambda owner, name: getattr(owner, "__dict__", {}).get(name), location[1:], module
+    )
 
 
 def is_dispatcher(value: Any) -> bool:
@@ -171,14 +173,14 @@ class Digest:
 
     def _describe_code(self, value: Any) -> Any:
         is_function = type(value) is FunctionType
-        is_own = has_users_code(value) if is_function else is_users(value)
-        if is_own or issubclass(type(value), ModuleType):
+        is_user_defined = has_users_code(value) if is_function else is_users(value)
+        if is_user_defined or issubclass(type(value), ModuleType):
             self.code.append(value)
         if issubclass(type(value), ModuleType):
             return value.__name__
         name = (str(value.__module__), *value.__qualname__.split("."))
         if not is_function:
-            is_by_name = not is_own or locate(value, self._modules)
+            is_by_name = not is_user_defined or locate(value, self._modules)
             return [name] if is_by_name else [name, value.__bases__, list_members(value)]
         is_librarys = not is_users(value) and look_up(name) is value
         if is_librarys or locate(value, self._modules):
@@ -216,7 +218,7 @@ def _name_in_library(value: Any) -> Any:
     module = str(type(value).__module__)
     if module != "builtins" and not is_users(type(value)):
         for name in (module, module.partition(".")[0]):
-            for attribute, found in [*getattr(sys.modules.get(name), "__dict__", {}).items()]:
-                if found is value:
+            for attribute, candidate in [*getattr(sys.modules.get(name), "__dict__", {}).items()]:
+                if candidate is value:
                     return name, attribute
     return value

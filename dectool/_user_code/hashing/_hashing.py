@@ -144,7 +144,7 @@ def list_parts(value: Any) -> Iterator[Any]:
         yield dict(value)
     elif is_dectool(kind.__module__):
         yield kind
-        yield from _describe_own(value)
+        yield from _describe_user_defined(value)
     else:
         yield kind
         yield from list_state(value)
@@ -199,8 +199,8 @@ def _describe_function(function: FunctionType) -> Iterator[Any]:
     # Unlike __module__ and __qualname__, these are not replaced by functools.wraps.
     code = function.__code__
     module = function.__globals__.get("__name__")
-    is_own = has_users_code(function)
-    package = "" if is_own else _name_package(str(module))
+    is_user_defined = has_users_code(function)
+    package = "" if is_user_defined else _name_package(str(module))
     yield from (package, code.co_qualname)
     is_library = is_dectool(package) or package in sys.stdlib_module_names
     # The name of a lambda or a local function is not unique.
@@ -209,7 +209,7 @@ def _describe_function(function: FunctionType) -> Iterator[Any]:
         yield from (describe_source(function) or code, function.__defaults__)
         yield function.__kwdefaults__
     yield from list_closure(function)
-    if is_own:
+    if is_user_defined:
         names = sorted(function.__globals__.keys() & names_in(code))
         yield {name: function.__globals__[name] for name in names}
 
@@ -267,7 +267,7 @@ def list_revision(kind: type) -> list[tuple[str, int]]:
     return [("revision", kind._revision)] if hasattr(kind, "_revision") else []
 
 
-def _describe_own(value: Any) -> Iterator[Any]:
+def _describe_user_defined(value: Any) -> Iterator[Any]:
     """Yield the state of one of dectool's objects, without what has its default."""
     kind: type = type(value)
     if dataclasses.is_dataclass(value):

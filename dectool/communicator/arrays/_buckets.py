@@ -137,7 +137,7 @@ class Buckets(_tree.ArrayGroup, Sequence[Bucket]):
         """Largest size of a bucket [byte], or ``None`` for no limit."""
         groups = _cut(ordered, align, limit)
         self._buckets = [
-            _make_bucket(group, [turn[place] for place in group.members], found, align)
+            _make_bucket(group, [turn[index] for index in group.members], found, align)
             for group in groups
         ]
 
@@ -381,14 +381,14 @@ class Buckets(_tree.ArrayGroup, Sequence[Bucket]):
 
     def _filled_with(self, arrays: Any) -> Self:
         """Return arrays in new buckets of this layout."""
-        found: list[tuple[Buffer | None, Leaf, tuple[int, ...]]] = []
-        _tree.flatten(arrays, found, len(self._buckets[0].lead) if self._buckets else 0, open_spec)
+        leaves: list[tuple[Buffer | None, Leaf, tuple[int, ...]]] = []
+        _tree.flatten(arrays, leaves, len(self._buckets[0].lead) if self._buckets else 0, open_spec)
         wanted = sum(len(bucket.indices) for bucket in self)
-        if len(found) != wanted:
-            raise ContractError(f"copy_from: got {len(found)} arrays for {wanted}")
+        if len(leaves) != wanted:
+            raise ContractError(f"copy_from: got {len(leaves)} arrays for {wanted}")
         for bucket in self:
             for index, mine in zip(bucket.indices, bucket.layout.leaves, strict=True):
-                _, leaf, _ = found[index]
+                _, leaf, _ = leaves[index]
                 if (leaf.dtype, leaf.shape) != (mine.dtype, mine.shape):
                     raise ContractError(
                         f"copy_from: got {leaf.dtype}{list(leaf.shape)} for "
@@ -396,7 +396,7 @@ class Buckets(_tree.ArrayGroup, Sequence[Bucket]):
                     )
         return self._like(
             [
-                _make_bucket(b.layout.groups[0], b.indices, found, b.layout.align, b.layout.places)
+                _make_bucket(b.layout.groups[0], b.indices, leaves, b.layout.align, b.layout.places)
                 for b in self
             ]
         )
@@ -436,11 +436,11 @@ def is_power_of_two(value: Any) -> bool:
 def _make_bucket(
     group: BufferLayout,
     indices: Sequence[int],
-    found: Sequence[tuple[Buffer | None, Leaf, tuple[int, ...]]],
+    leaves: Sequence[tuple[Buffer | None, Leaf, tuple[int, ...]]],
     align: int,
     places: Sequence[int] = (),
 ) -> Bucket:
-    members = [found[index] for index in indices]
+    members = [leaves[index] for index in indices]
     if len({leaf.origin for _, leaf, _ in members}) > 1:
         members = [(of_host(values), leaf, lead) for values, leaf, lead in members]
     like, _, lead = members[0]

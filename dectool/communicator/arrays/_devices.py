@@ -288,12 +288,12 @@ class OnDevice:
         """Return the same memory in another shape."""
         return OnDevice(self.flat.reshape(shape), self.dtype, self.package)
 
-    def __getitem__(self, place: Any) -> OnDevice:
-        return OnDevice(self.flat[place], self.dtype, self.package)
+    def __getitem__(self, index: Any) -> OnDevice:
+        return OnDevice(self.flat[index], self.dtype, self.package)
 
-    def __setitem__(self, place: Any, values: Any) -> None:
+    def __setitem__(self, index: Any, values: Any) -> None:
         """Write a buffer of the same shape, of the device or the host, or the number 0."""
-        into, zero = self if place is ... else self[place], isinstance(values, int)
+        into, zero = self if index is ... else self[index], isinstance(values, int)
         if len(into.shape) > 1 and not (
             is_on_device(values) and into._is_contiguous and values._is_contiguous
         ):

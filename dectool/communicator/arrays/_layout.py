@@ -91,7 +91,7 @@ def itemsize(dtype: str) -> int:
 
 
 class Layout:
-    """Structure, shapes and dtypes of a container, and the place of each array in its buffers.
+    """Structure, shapes and dtypes of a container, and the position of each array in its buffers.
 
     Ranks agree on an operation exactly if the ``signature`` of their layouts is equal: structure,
     shapes and dtypes. The array libraries may differ, except that meta tensors, which have no data,
@@ -133,7 +133,7 @@ class Layout:
         self.align: Final[int] = bucket_align(structure)
         self.places: Final[tuple[int, ...]] = tuple(structure[3:]) if self.align else ()
         groups = lay_out(leaves, self.align) if code is None else alone(leaves)
-        # A bucket without its padding only remembers the places, in order to restore them.
+        # A bucket without its padding only remembers the offsets, in order to restore them.
         if self.places and self.align > 1 and code is None:
             groups = [groups[0]._replace(starts=self.places[:-1], elements=self.places[-1])]
         self.groups: Final = tuple(groups)

@@ -55,13 +55,13 @@ class Communication(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, *gradients: torch.Tensor) -> Any:
         """Run the adjoint operation."""
-        own = [*gradients[:-1]]
+        output_gradients = [*gradients[:-1]]
         if torch.is_grad_enabled():
             # The adjoint must join the graph on all ranks, even where its input is a constant.
-            own = [g + ctx.saved_tensors[0].sum() for g in own]
-        found = ctx.adjoint(own)
+            output_gradients = [g + ctx.saved_tensors[0].sum() for g in output_gradients]
+        input_gradients = ctx.adjoint(output_gradients)
         # A sendrecv without a destination does not use its input.
-        return None, None, *(found or [None] * (len(ctx.needs_input_grad) - 2))
+        return None, None, *(input_gradients or [None] * (len(ctx.needs_input_grad) - 2))
 
 
 def record(operation: Callable[..., Any], given: dict[str, Any]) -> Any:

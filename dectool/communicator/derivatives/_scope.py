@@ -22,17 +22,17 @@ _COMPRESSED: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
 def list_tracked(values: Iterable[Any]) -> list[Any]:
     """Return the tensors in containers and payloads that require grad; none in no-grad mode."""
     torch = sys.modules.get("torch")
-    found: list[Any] = []
+    tracked: list[Any] = []
     for x in values if torch is not None and torch.is_grad_enabled() else ():
         if x is None or type(x) is np.ndarray:
             continue
         if isinstance(x, (list, tuple, *DICTS)):
-            found += list_tracked(x.values() if isinstance(x, DICTS) else x)
+            tracked += list_tracked(x.values() if isinstance(x, DICTS) else x)
         elif isinstance(x, torch.Tensor):  # type: ignore[union-attr]
-            found += [x] if x.requires_grad else []
+            tracked += [x] if x.requires_grad else []
         elif _COMPRESSED and is_payload(x):
-            found += _COMPRESSED.get(x, [])
-    return found
+            tracked += _COMPRESSED.get(x, [])
+    return tracked
 
 
 def note_compressed(x: Any, payload: Any) -> None:

@@ -1,7 +1,7 @@
 """The messages that are in transit on some edges, and those that have arrived.
 
-Each edge has a ring of places, one for each step up to its longest delay. A message goes to the
-place of the step in which it arrives, so a step touches two places of each edge, however long the
+Each edge has a ring of slots, one for each step up to its longest delay. A message goes to the
+slot of the step in which it arrives, so a step touches two slots of each edge, however long the
 delays are.
 """
 
@@ -22,19 +22,19 @@ _BLOCK = 1 << 14
 """The number of draws that are made at once."""
 _MOST_STEPS = 64
 _INDEX_BYTES = 48
-"""Size of the steps and indices that go with a place while it is saved."""
+"""Size of the steps and indices that go with a slot while it is saved."""
 
 
-def check_transit(links: Links, places: float, messages: Sequence[Sequence[Array]]) -> None:
+def check_transit(links: Links, slots: float, messages: Sequence[Sequence[Array]]) -> None:
     """Raise an ``ArgumentError`` unless the messages in transit fit into memory.
 
     Args:
         links: The network.
-        places: Number of places for an exchange, on all ranks that share this memory.
+        slots: Number of slots for an exchange, on all ranks that share this memory.
         messages: The buffers of each exchange of a step, each (edges, elements).
     """
     sizes = [sum(rows.shape[1] * rows.itemsize for rows in message) for message in messages]
-    needed = places * sum(2 * size + _INDEX_BYTES for size in sizes)  # a run's result has a copy
+    needed = slots * sum(2 * size + _INDEX_BYTES for size in sizes)  # a run's result has a copy
     if needed > ALWAYS_FITS and needed > memory_limit():
         raise ArgumentError(
             f"with delays of up to {links.longest.max()} steps, the messages in transit take "
@@ -53,19 +53,19 @@ class InBlocks:
         self._arrays: Sequence[Array] = ()
 
     def __getitem__(self, k: int) -> list[Array]:
-        block, place = divmod(k, self._length)
+        block, offset = divmod(k, self._length)
         if block != self._block:
-            self._arrays = self._compute(np.arange(k - place, k - place + self._length)[:, None])
+            self._arrays = self._compute(np.arange(k - offset, k - offset + self._length)[:, None])
             self._block = block
-        return [array[place] for array in self._arrays]
+        return [array[offset] for array in self._arrays]
 
 
 @final
 class Rings:
-    """The places of some edges, given their numbers; a last place takes the lost messages.
+    """The slots of some edges, given their numbers; a last slot takes the lost messages.
 
     Attributes:
-        places: For step k, the place to which each edge's message goes, and the one that is due.
+        places: For step k, the slot to which each edge's message goes, and the one that is due.
     """
 
     def __init__(self, links: Links, edges: Ints) -> None:
@@ -76,9 +76,9 @@ class Rings:
         self.size = int(self._lengths.sum())
         self.longest = int(self._lengths.max(initial=1))
         self._links = links
-        self.places = InBlocks(self._list_places, len(edges))
+        self.places = InBlocks(self._list_slots, len(edges))
 
-    def _list_places(self, steps: Ints) -> tuple[Ints, Ints]:
+    def _list_slots(self, steps: Ints) -> tuple[Ints, Ints]:
         delays, arrives = self._links.draw_delays(steps, self.edges)
         lengths = self._lengths
         now = steps % (self.longest if self.size == self.longest * len(lengths) else lengths)
@@ -87,7 +87,7 @@ class Rings:
         return np.where(arrives, self._starts + later, self.size), self._starts + now
 
     def list_by_arrival(self, k: int) -> tuple[Ints, Ints]:
-        """Return the places of each edge in turn, from that of step k on; and their edges."""
+        """Return the slots of each edge in turn, from that of step k on; and their edges."""
         owners = np.arange(len(self.edges)).repeat(self._lengths)
         starts = self._starts[owners]
         return starts + (k + np.arange(self.size) - starts) % self._lengths[owners], owners
@@ -113,7 +113,7 @@ class Inbox:
         self.held = [np.zeros_like(rows) if adds else rows.copy() for rows in first]
         self._is_unread = np.zeros(len(rings.edges), bool)
         self._transit = [np.zeros((rings.size + 1, rows.shape[1]), rows.dtype) for rows in first]
-        # The step in which the message in each place was sent, and that of each edge's newest.
+        # The step in which the message in each slot was sent, and that of each edge's newest.
         self._sent = np.full(rings.size + 1, k - rings.longest)
         self._newest = np.full(len(rings.edges), k - rings.longest)
 
@@ -135,8 +135,8 @@ class Inbox:
         (fresh,) = (sent > self._newest).nonzero()  # a message that was overtaken never counts
         np.maximum(self._newest, sent, out=self._newest)
         self._is_unread[fresh] = True
-        for transit, held in zip(self._transit, self.held, strict=True):
-            _put(held, fresh, transit.take(due[fresh], 0))
+        for transit, buffered in zip(self._transit, self.held, strict=True):
+            _put(buffered, fresh, transit.take(due[fresh], 0))
 
     def take_sums(self, waits: Any) -> list[Array]:
         """Return the sums, and forget them unless the receiver ``waits``: a flag or a mask."""
@@ -157,43 +157,43 @@ class Inbox:
 
         They do not depend on k itself, so that a step is the same map of them in every period.
         """
-        places, owners = self.rings.list_by_arrival(k)
+        slots, owners = self.rings.list_by_arrival(k)
         saved: dict[str, Any] = {"edges": self.rings.edges}
-        is_stale = np.zeros(len(places), bool)
+        is_stale = np.zeros(len(slots), bool)
         if not self.adds:
-            is_stale = self._sent[places] <= self._newest[owners]
+            is_stale = self._sent[slots] <= self._newest[owners]
             # Older messages are all alike, and must not seem to change from step to step.
             oldest = k - self.rings._lengths
-            saved["ages"] = k - np.maximum(self._sent[places], oldest[owners])
+            saved["ages"] = k - np.maximum(self._sent[slots], oldest[owners])
             saved["age"] = k - np.maximum(self._newest, oldest)
             saved["is_unread"] = self._is_unread.copy()
-        for index, (transit, held) in enumerate(zip(self._transit, self.held, strict=True)):
-            saved[f"held {index}"] = held.copy()
-            saved[f"transit {index}"] = rows = transit[places]
+        for index, (transit, buffered) in enumerate(zip(self._transit, self.held, strict=True)):
+            saved[f"held {index}"] = buffered.copy()
+            saved[f"transit {index}"] = rows = transit[slots]
             rows[is_stale] = 0
         return saved
 
     @staticmethod
     def load(rings: Rings, saved: Mapping[str, Array], k: int, links: Links) -> Inbox:
         """Return the inbox of some edges, given the joined results of :meth:`save`."""
-        is_own = np.isin(saved["edges"], rings.edges)
-        has_place = is_own.repeat(links.longest[saved["edges"]] + 1)
+        is_local = np.isin(saved["edges"], rings.edges)
+        has_slot = is_local.repeat(links.longest[saved["edges"]] + 1)
         count = sum(name.startswith("held") for name in saved)
-        held = [saved[f"held {index}"][is_own] for index in range(count)]
-        inbox = Inbox(rings, held, k, adds="ages" not in saved)
-        inbox.held = held
-        places, _ = rings.list_by_arrival(k)
+        buffered = [saved[f"held {index}"][is_local] for index in range(count)]
+        inbox = Inbox(rings, buffered, k, adds="ages" not in saved)
+        inbox.held = buffered
+        slots, _ = rings.list_by_arrival(k)
         for index, transit in enumerate(inbox._transit):
-            transit[places] = saved[f"transit {index}"][has_place]
+            transit[slots] = saved[f"transit {index}"][has_slot]
         if not inbox.adds:
-            inbox._sent[places] = k - saved["ages"][has_place]
-            inbox._newest = k - saved["age"][is_own]
-            inbox._is_unread = saved["is_unread"][is_own]
+            inbox._sent[slots] = k - saved["ages"][has_slot]
+            inbox._newest = k - saved["age"][is_local]
+            inbox._is_unread = saved["is_unread"][is_local]
         return inbox
 
 
-def _put(array: Array, places: Ints, rows: Any) -> None:
+def _put(array: Array, slots: Ints, rows: Any) -> None:
     """Do ``array[places] = rows``, which is faster if each row is one element."""
     if array.shape[1]:
         row = f"V{array.strides[0]}"
-        array.view(row).put(places, np.ascontiguousarray(rows).view(row))
+        array.view(row).put(slots, np.ascontiguousarray(rows).view(row))

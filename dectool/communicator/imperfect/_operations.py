@@ -54,7 +54,7 @@ class _Plan(NamedTuple):
 
 
 class _Call(NamedTuple):
-    """An exchange: its position in the step, what stands for missing rows, and the own value."""
+    """An exchange: its position in the step, what stands for missing rows, and the local value."""
 
     position: int
     rule: str
@@ -239,7 +239,7 @@ class ImperfectOperations:
         """Decline the shortcut, which has no messages."""
 
     def average(self, buffers: _Value, layout: Layout, plan: _Plan, out: Any = None) -> _Value:
-        """Return the weighted sum of the own value and of what is received."""
+        """Return the weighted sum of the local value and of what is received."""
         call = self._enter(plan, layout, buffers)
         pending, finish = self._note_sent(self.honest.start_gather(buffers, layout, plan.honest))
         return self._average(call, finish(self.wait(pending)))
@@ -281,7 +281,7 @@ class ImperfectOperations:
 
     # -- one exchange ----------------------------------------------------------------------------
 
-    def _enter(self, plan: _Plan, layout: Layout, own: _Value | None) -> _Call:
+    def _enter(self, plan: _Plan, layout: Layout, local: _Value | None) -> _Call:
         """Return the next exchange of the step, before anything is sent."""
         position, rules = self._calls, self._links.rules
         self._calls += 1
@@ -297,14 +297,14 @@ class ImperfectOperations:
             self._refuse(f"has more exchanges than the {len(rules)} rules of receive=")
         rule = rules[position % len(rules)] if plan.missing is None else plan.missing
         rule, substitutes = (rule, None) if isinstance(rule, str) else ("self", rule)
-        if own is None and substitutes is None and rule not in ("newest", "sum"):
+        if local is None and substitutes is None and rule not in ("newest", "sum"):
             self._refuse(f"calls neighbor_alltoall under receive={rule!r}, without missing=")
         if BFLOAT16 in layout.dtypes:
             self._refuse("sends bfloat16")
         self._meet_neighbors(exchanges=True)
         if self.is_idle is not None:
             self._messages = self._messages + plan.degrees
-        return _Call(position, rule, substitutes, plan, layout, own)
+        return _Call(position, rule, substitutes, plan, layout, local)
 
     def _find_lines(self, frame: Any) -> list[tuple[str, int]]:
         """Return the lines of the algorithm that have led to a frame."""
@@ -338,7 +338,7 @@ class ImperfectOperations:
         return self.mix(rows, call.layout, call.plan, call.own)
 
     def _read(self, call: _Call, sent: _Value) -> tuple[_Value, Array | None]:
-        """Send a message on its way; return what is held, and where it is unread if that counts."""
+        """Send a message; return what is buffered, and where it is unread if that counts."""
         self._open -= 1
         rings = call.plan.rings
         if self._links.has_noise:
@@ -366,21 +366,21 @@ class ImperfectOperations:
         """Return what the edges hold at the start, given a buffer of their first message."""
         if (initial := self._links.initial) is None:
             return rows
-        held = np.array(initial).astype(rows.dtype)
-        if rows.dtype.kind not in "fc" and held != initial:
+        fill_value = np.array(initial).astype(rows.dtype)
+        if rows.dtype.kind not in "fc" and fill_value != initial:
             raise ArgumentError(
                 f"step {self._k} sends {rows.dtype} values, which cannot hold initial={initial}; "
                 "send floating-point numbers, or pass another initial value"
             )
-        return np.full_like(rows, held)
+        return np.full_like(rows, fill_value)
 
     def _check_memory(self, rings: Rings, first: _Value) -> None:
         """Raise unless a further inbox fits, on all ranks that share this process or node."""
         links = self._links
-        places = float(rings.size) * (1 if self.lead else self.local_size)
+        slots = float(rings.size) * (1 if self.lead else self.local_size)
         if self.backend.startswith("sim"):
-            places = links.places
-        check_transit(links, places, [first, *(inbox.held for inbox in self._inboxes.values())])
+            slots = links.places
+        check_transit(links, slots, [first, *(inbox.held for inbox in self._inboxes.values())])
 
     def _add_noise(self, call: _Call, index: int, rows: Array) -> Array:
         if rows.dtype.kind not in "fc":
@@ -397,7 +397,7 @@ class ImperfectOperations:
         return [np.where(is_unread[:, None], *pair) for pair in zip(rows, others, strict=True)]
 
     def _renormalize(self, call: _Call, rows: _Value, is_unread: Array) -> _Value:
-        """Return the average of the own value and the unread rows, with the same sum of weights."""
+        """Return the average of the local value and unread rows, with the same sum of weights."""
         flags = np.column_stack([is_unread, np.ones(len(is_unread))])
         (weights,) = self.mix([flags], _PAIR, call.plan, [np.ones((*self.lead, 2))])
         present, total = weights[..., :1], weights[..., 1:]

@@ -151,9 +151,9 @@ def _between_nodes_with_nccl(
     Finally, NCCL's all-gather gives each rank the shards of its node.
     """
     nodes = ops.placement.members
-    own_node = next(ranks for ranks in nodes if ops.rank in ranks)
-    local_size = len(own_node)
-    local_rank = own_node.index(ops.rank)
+    local_node = next(ranks for ranks in nodes if ops.rank in ranks)
+    local_size = len(local_node)
+    local_rank = local_node.index(ops.rank)
     shards = []
     results = []
     cuts = []
@@ -168,7 +168,7 @@ def _between_nodes_with_nccl(
         # The boundaries of the block of this rank's shard that each node reduces.
         blocks = _rounds.blocks(width // unit, len(nodes)) * unit
         cuts.append(np.minimum(local_rank * width + blocks, x.size))
-    node = ops.subgroup(own_node, (*ops.context, "within nodes"))
+    node = ops.subgroup(local_node, (*ops.context, "within nodes"))
     node.native_in_place(shards, layout, reduces=True)
     reduce(Scratch(results), [Shard([ranks[local_rank] for ranks in nodes], cuts)])
     node.native_in_place(shards, layout, reduces=False)
@@ -217,12 +217,12 @@ def allreduce(
     size, nbytes = len(ranks), int(block_bytes(buffers, cuts).sum())
     number, draws = calls
     rng = ops.clock.rng(ALLREDUCE, draws) if getattr(compressor, "_may_draw", False) else None
-    own_bytes = int(block_bytes(buffers, cuts)[ranks.index(ops.rank)])
+    local_bytes = int(block_bytes(buffers, cuts)[ranks.index(ops.rank)])
 
-    def spend_on_own_block() -> None:
-        ops.clock.spend_on(compressor, "decompress", (size - 1) * own_bytes)
-        ops.clock.spend("sum", (size - 1) * own_bytes)
-        ops.clock.spend_on(compressor, "compress", own_bytes)
+    def spend_on_local_block() -> None:
+        ops.clock.spend_on(compressor, "decompress", (size - 1) * local_bytes)
+        ops.clock.spend("sum", (size - 1) * local_bytes)
+        ops.clock.spend_on(compressor, "compress", local_bytes)
 
     if len(buffers) == 1 and nbytes and has_kernels(buffers[0], compressor):
         z: Any = buffers[0]
@@ -234,10 +234,10 @@ def allreduce(
             compressor, z.dtype, edges[-1], edges, ranks.index(ops.rank), divisor, False
         )
         generators = [] if rng is None else [rng] * (size + 1)
-        exchange = RankExchange(ops, ranks, compressor.name, layout, number, spend_on_own_block)
+        exchange = RankExchange(ops, ranks, compressor.name, layout, number, spend_on_local_block)
         ops.clock.spend_on(compressor, "compress", nbytes)
         device_arrays().compressed_mean((spec,), z[span], out[span], None, generators, exchange)
-        ops.clock.spend_on(compressor, "decompress", nbytes - own_bytes)
+        ops.clock.spend_on(compressor, "decompress", nbytes - local_bytes)
         return Scratch((out,))
     if (x := find_joined(buffers)) is not None:
         parts = _casts.encode_blocks(x, layout, compressor, cuts[0])
@@ -254,9 +254,9 @@ def allreduce(
         terms = [mine.received(wire, near) for wire in received]
         reduced = reduce_block(terms, mine.layout, op, size)
         block = encode(reduced, mine.layout, compressor, rng, (), "allreduce")
-    spend_on_own_block()
+    spend_on_local_block()
     gathered = trade(ops, ranks, [block] * size, parts, "gather", number)
-    ops.clock.spend_on(compressor, "decompress", nbytes - own_bytes)
+    ops.clock.spend_on(compressor, "decompress", nbytes - local_bytes)
     if casts:
         for k, wire in enumerate(gathered):
             into = _columns(buffers[0], int(cuts[0][k]), int(cuts[0][k + 1]))

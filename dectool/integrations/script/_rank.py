@@ -288,8 +288,8 @@ def run_rank(comm: Communicator, options: Options, directory: str | None) -> Obs
                 _finish_script()
             else:
                 _run(options)
-    except _stop.StopRequested as stop:
-        _close_native_groups(stop, rank)
+    except _stop.StopRequested as request:
+        _close_native_groups(request, rank)
         raise
     except Exception as error:
         # A peer that has already stopped has closed its connections, so this is no failure.

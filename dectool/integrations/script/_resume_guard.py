@@ -102,7 +102,7 @@ class CheckpointWatch:
         return {regex for regex in self._patterns if any(re.match(regex, p) for p in paths)}
 
     def _find_predecessor(self, path: str) -> str | None:
-        """Return the loaded file in whose place the script's next run might find a path."""
+        """Return the loaded file instead of which the script's next run might find a path."""
         if (loaded := self._series.get(_mask_numbers(path))) is None:
             return None
         # The script may reach the directory by another path, but the last two names are equal.

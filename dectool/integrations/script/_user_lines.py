@@ -225,22 +225,22 @@ def locate_warnings() -> Iterator[None]:
 
 def explain(error: Exception, options: Options) -> None:
     """Add notes to an error of a script: the line that raised it, and what may help."""
-    places = list(traceback.walk_tb(error.__traceback__))
-    script_places = [place for place in places if is_scripts(place[0])]
-    if script_places:
-        frame, line = script_places[-1]
+    frames = list(traceback.walk_tb(error.__traceback__))
+    script_frames = [entry for entry in frames if is_scripts(entry[0])]
+    if script_frames:
+        frame, line = script_frames[-1]
         source = linecache.getline(frame.f_code.co_filename, line).strip()
         error.add_note(f"{_named(frame, line)}: {source}")
     # dectool's own messages already name the fix.
     if isinstance(error, DectoolError):
         return
     # If a library has raised it, name that line too.
-    if places[-1] not in script_places and package(places[-1][0]) not in (
+    if frames[-1] not in script_frames and package(frames[-1][0]) not in (
         "dectool",
         "importlib",
         "runpy",
     ):
-        error.add_note(f"in {_named(*places[-1])}")
+        error.add_note(f"in {_named(*frames[-1])}")
     if advice := _advice(error, options):
         error.add_note(advice)
     else:

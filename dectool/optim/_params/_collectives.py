@@ -37,9 +37,9 @@ def check_agreement(
     first_half, second_half = digest_numbers(list(lines))
     # The proposal's checksum and the vote replace the last bits of the halves of the 128-bit hash.
     first_half = first_half >> 32 << 32 | zlib.crc32(repr(proposal).encode())
-    own_digest = np.array([first_half, second_half & ~1 | vote], np.uint64)
+    local_digest = np.array([first_half, second_half & ~1 | vote], np.uint64)
     # The maximum of the inverted bits gives their minimum; the two are equal if all ranks agree.
-    highest, inverted_lowest = comm.allreduce((own_digest, ~own_digest), "max")
+    highest, inverted_lowest = comm.allreduce((local_digest, ~local_digest), "max")
     differences = highest ^ ~inverted_lowest
     # The shift drops the bits that may differ. The minimum of the vote's is the AND of all votes.
     if not (differences >> np.array([32, 1], np.uint64)).any():

@@ -1,7 +1,7 @@
 """Parameters of a model as views of flat buffers.
 
 Parameters keep their addresses, so views that a program holds stay valid: averages on a node are
-summed in place, and other results are copied back. Two alternating places in shared memory would
+summed in place, and other results are copied back. Two alternating slots in shared memory would
 break such views, and are slower than the averages of `backends/mpi/operations/_cliques.py`.
 """
 
@@ -96,7 +96,7 @@ class Parameters:
         )
 
     def undo_conversion(self) -> None:
-        """Give the parameters that were only cast or moved their places in the buffers back."""
+        """Give the parameters that were only cast or moved their positions in the buffers back."""
         for parameter, view, address in self._views:
             if parameter.data_ptr() != address and not parameter.is_meta:
                 # It may have been cast to a shorter type, and back again.
@@ -240,7 +240,7 @@ def memory_format(tensor: torch.Tensor) -> tuple[int, ...]:
     """
     if tensor.is_contiguous():  # a hundred times faster, and the case of nearly all parameters
         sizes = [max(1, size) for size in tensor.shape]
-        return tuple(math.prod(sizes[place + 1 :]) for place in range(len(sizes)))
+        return tuple(math.prod(sizes[index + 1 :]) for index in range(len(sizes)))
     return torch.empty_like(tensor, device="meta").stride()
 
 

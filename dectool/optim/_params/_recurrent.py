@@ -94,8 +94,8 @@ def rearrange(
             end = start + block.elements
     # By its length, such a buffer is told from one in the usual order, with or without padding.
     elements = max(end, len(bucket.flat) + 1)
-    places = *(starts[p] for p in parameters), elements
-    layout = layout_of(bucket.layout.leaves, bucket.layout.align, places)
+    offsets = *(starts[p] for p in parameters), elements
+    layout = layout_of(bucket.layout.leaves, bucket.layout.align, offsets)
     buffer = zeros((elements,), bucket.dtype, layout.align, bucket.opened(0))
     return Bucket(place_buffer(buffer, layout), layout, bucket.indices)
 

@@ -341,10 +341,10 @@ class Checkpointer:
         training, so it is only logged, if ``warns``.
         """
         # The program's position at the end of the last step, with each optimizer's step count.
-        place = self._place
-        if place is None or self.session is None or not self._progress.steppers:
+        run_state = self._place
+        if run_state is None or self.session is None or not self._progress.steppers:
             return None
-        step = sum(place["positions"].values())
+        step = sum(run_state["positions"].values())
         # The token is part of the directory's name. A stranded rank has ended its step alone, so it
         # takes a new one: its file must not be mixed with those of the others.
         token = secrets.token_hex(4) if self._site.is_stranded else self.session.token
@@ -356,7 +356,7 @@ class Checkpointer:
             part = written._replace(reason=reason)
             return None if self._site.is_stranded else lambda: self._write(token, None, part)
         try:
-            tree, strategy = self._capture(place, is_late=reason == "exit")
+            tree, strategy = self._capture(run_state, is_late=reason == "exit")
             flat = _storage.copy_to_host(_storage.flatten(tree, lenient=True))
             self._comm._operations.synchronize_devices()  # it raises if a transfer has failed
         except Exception as error:
@@ -371,17 +371,17 @@ class Checkpointer:
         workers = self._workers
         return [self._progress.rank] if workers is None else workers.own._list_world_ranks()
 
-    def _capture(self, place: RunState, *, is_late: bool) -> tuple[dict[str, Any], Any]:
+    def _capture(self, run_state: RunState, *, is_late: bool) -> tuple[dict[str, Any], Any]:
         """Return the content of this rank's file, as ``optim.load`` reads it, and the strategy.
 
-        ``place`` is the program's position at the end of the step. ``is_late`` means that the
+        ``run_state`` is the program's position at the end of the step. ``is_late`` means that the
         program has run on since, as at exit; a stepper then raises if its weights have changed.
         """
         # A stepper drives one instance of a strategy; its number is the same on all ranks.
         steppers = dict(sorted(self._progress.steppers.items()))
         saved = {number: stepper.save(is_late=is_late) for number, stepper in steppers.items()}
         entries = {number: stepper.state for number, stepper in saved.items()}
-        state = self._progress.assemble(place, entries, whole=True)
+        state = self._progress.assemble(run_state, entries, whole=True)
         # As in optim.save, the first optimizer is at the top level, and the others have names.
         first, *others = [part for stepper in saved.values() for part in stepper.parts]
         # The RNG state of the step before is saved too: on a resume, the last replayed iteration
@@ -391,7 +391,7 @@ class Checkpointer:
         tree = {
             **first,
             "optimizers": {f"optimizer{k}": part for k, part in enumerate(others, 2)},
-            "others": {"step": sum(place["positions"].values())},
+            "others": {"step": sum(run_state["positions"].values())},
             "registered": state.pop("objects"),
             "rng": rng,
             "run": state,

@@ -36,19 +36,19 @@ def _select_columns(source: Source, shape: Shape, what: str, wanted: int | str) 
                 raise ArgumentError(
                     f"{what}={wanted!r} is the name of several columns; pass its number instead"
                 )
-            place = shape.names.index(wanted)
-            return range(place, place + 1)
+            index = shape.names.index(wanted)
+            return range(index, index + 1)
         if not is_position(wanted):
             names = [name for name in shape.names if name]
             raise ArgumentError(f"{what}={wanted!r} is not in the header; {nearest(wanted, names)}")
         if wanted in ("first", "last"):
             start = shape.indices.stop if 0 in shape.indices else 0
-            place = start if wanted == "first" else shape.width - 1
-            return range(place, place + 1)
+            index = start if wanted == "first" else shape.width - 1
+            return range(index, index + 1)
         first, _, last = wanted.partition("-")
-        found = range(int(first) - 1, int(last or first))
-        if 0 <= found.start < found.stop <= shape.width:
-            return found
+        selected = range(int(first) - 1, int(last or first))
+        if 0 <= selected.start < selected.stop <= shape.width:
+            return selected
     elif -shape.width <= wanted < shape.width:
         return range(wanted % shape.width, wanted % shape.width + 1)
     raise ArgumentError(f"{what}={wanted} is out of range: {source.name} has {shape.width} columns")
@@ -125,25 +125,25 @@ def settle_kinds(shape: Shape, label: int, *, fills_means: bool, has_categories:
     return replace(shape, kinds=tuple(kinds))
 
 
-def describe_categorical(source: Source, shape: Shape, place: int, label: int) -> str:
+def describe_categorical(source: Source, shape: Shape, index: int, label: int) -> str:
     """Return the advice for a categorical feature, for error messages."""
     return (
-        f"{source.name}: {shape.column(place)} is categorical; encode it with "
+        f"{source.name}: {shape.column(index)} is categorical; encode it with "
         "categories='one-hot' (--categories one-hot), select other columns with features= "
         f"(--features), or use it as the label instead of {shape.column(label)} with "
         "label_column= (--label)"
     )
 
 
-def describe(shape: Shape, place: int, label: int, chosen: Sequence[int]) -> Column:
+def describe(shape: Shape, index: int, label: int, chosen: Sequence[int]) -> Column:
     """Return the name, role and kind of a column."""
     role = "left out"
-    if place == label:
+    if index == label:
         role = "label"
-    elif place in chosen:
+    elif index in chosen:
         role = "feature"
-    elif place in shape.indices:
+    elif index in shape.indices:
         role = "index"
-    elif shape.kinds[place] == "empty":
+    elif shape.kinds[index] == "empty":
         role = "empty"
-    return Column(shape.names[place] if shape.names else "", role, shape.kinds[place])
+    return Column(shape.names[index] if shape.names else "", role, shape.kinds[index])

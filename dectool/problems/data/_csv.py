@@ -150,7 +150,7 @@ def read_table(
             f"expected (delimiter {shape.delimiter!r}); pass the delimiter of the file, or add "
             "the missing columns"
         )
-    own_kinds = shape.kinds
+    detected_kinds = shape.kinds
     shape = follow_kinds(shape, known)
     if label_column is None and known._label and known._label in shape.names:
         label_column = shape.names.index(known._label)
@@ -161,7 +161,7 @@ def read_table(
     )
     chosen = find_features(source, shape, label, features)
     check_label(_describe_table(source, shape, label, chosen, notes), known, source.name)
-    if own_kinds[label] in ("empty", "missing"):
+    if detected_kinds[label] in ("empty", "missing"):
         _check_has_label(source, shape, label, like)
     X, y, titles, shape = _read_samples(
         source, shape, label, chosen, missing != "error", categories, like
@@ -188,10 +188,10 @@ def read_table(
     names = tuple(titles) if has_titles else ()
     data = Dataset(X, labels, source.title, tuple(map(str, classes)), names, reading)
     data = align_to(data, like)
-    if like is not None and (found := find_means(like, titles)) is not None:
-        means, places = found
-        gaps = gaps[:, places]
-        titles = [titles[place] for place in places]
+    if like is not None and (aligned := find_means(like, titles)) is not None:
+        means, indices = aligned
+        gaps = gaps[:, indices]
+        titles = [titles[index] for index in indices]
     if missing == "mean":
         fix = "pass like=, a dataset that has its mean, or "
         _check_values(source, titles, np.isnan(means) & gaps.any(axis=0), fix)
@@ -276,10 +276,10 @@ def _check_has_label(source: Source, shape: Shape, label: int, like: Dataset | N
 
 
 def _check_values(source: Source, titles: Sequence[str], is_empty: Any, fix: str) -> None:
-    for place in np.flatnonzero(is_empty).tolist():
+    for index in np.flatnonzero(is_empty).tolist():
         raise DataError(
             f"{source.name}: a value is missing in every line of the column "
-            f"{titles[place].removesuffix('=')!r}; {fix}select the other columns with features= "
+            f"{titles[index].removesuffix('=')!r}; {fix}select the other columns with features= "
             "(--features)"
         )
 
@@ -339,12 +339,12 @@ def _encode_categorical(
     """Return the features in file order, with categories one-hot encoded, and their names."""
     numbers = iter(X.T)
     blocks, names = [], []
-    for place, title in zip(chosen, titles, strict=True):
-        if place not in cells:
+    for index, title in zip(chosen, titles, strict=True):
+        if index not in cells:
             blocks.append(next(numbers)[:, None])
             names.append(title)
             continue
-        block, words = _encode_column(cells[place], shape.kinds[place])
+        block, words = _encode_column(cells[index], shape.kinds[index])
         blocks.append(block)
         names += [title] if words is None else [f"{title}={word}" for word in words]
     return np.concatenate(blocks, axis=1), names

@@ -110,5 +110,5 @@ def load_data(
 def _is_libsvm(source: Source) -> bool:
     with source.text() as stream:
         lines = [line for line in itertools.islice(stream, _LINES) if line.strip()]
-    found = [_PAIRS.fullmatch(line.strip()) for line in lines if not line.startswith("#")]
-    return all(found) and any(match and match[1] for match in found)
+    matches = [_PAIRS.fullmatch(line.strip()) for line in lines if not line.startswith("#")]
+    return all(matches) and any(match and match[1] for match in matches)

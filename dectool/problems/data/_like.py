@@ -24,17 +24,17 @@ def find_reading(like: Dataset | None) -> Reading:
 
 def follow_kinds(shape: Shape, known: Reading) -> Shape:
     """Return a shape with another file's kinds, for categories and for columns without a value."""
-    places = [*range(shape.width)] if shape.width == len(known.columns) else []
+    indices = [*range(shape.width)] if shape.width == len(known.columns) else []
     is_named = bool(shape.names and known.header)
     if is_named:
-        places = locate(shape.names, [column.name for column in known.columns])
+        indices = locate(shape.names, [column.name for column in known.columns])
     kinds = [*shape.kinds]
-    for own, other in enumerate(places):
+    for index, other in enumerate(indices):
         if other < 0 or known.columns[other].role not in ("feature", "label"):
             continue
         kind = known.columns[other].kind
-        if kinds[own] in ("empty", "missing") or (is_named and kind == "text"):
-            kinds[own] = kind
+        if kinds[index] in ("empty", "missing") or (is_named and kind == "text"):
+            kinds[index] = kind
     return replace(shape, kinds=tuple(kinds))
 
 
@@ -47,15 +47,15 @@ def list_categories(like: Dataset | None, title: str) -> list[str]:
 
 
 def find_means(like: Dataset, titles: list[str]) -> tuple[NDArray[Any], list[int]] | None:
-    """Return the means of the columns of ``like``, and the place of each among some titles.
+    """Return the means of the columns of ``like``, and the index of each among some titles.
 
     The means are those of its file, which still hold after :meth:`Dataset.standardized`.
     """
     width = like.X.shape[1]
-    places = locate(map(get_title, like.features), [*map(get_title, titles)])
-    if not places or -1 in places:  # one of the files has no header
+    indices = locate(map(get_title, like.features), [*map(get_title, titles)])
+    if not indices or -1 in indices:  # one of the files has no header
         if len(titles) != width:
             return None
-        places = [*range(width)]
+        indices = [*range(width)]
     means = find_reading(like)._means
-    return np.ravel(means if len(means) == width else like.X.mean(axis=0)), places
+    return np.ravel(means if len(means) == width else like.X.mean(axis=0)), indices

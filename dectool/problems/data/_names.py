@@ -53,23 +53,23 @@ def find_names(data: Any) -> Names | None:
 
 def unite(shards: Iterable[Names | None]) -> Names | None:
     """Return the names that one file with the samples of all shards would have."""
-    found = [names for names in shards if names is not None]
-    if not found:
+    known = [names for names in shards if names is not None]
+    if not known:
         return None
-    readings = [names.reading for names in found if names.reading is not None]
+    readings = [names.reading for names in known if names.reading is not None]
     formats = {(r.columns, r.delimiter, r.decimal, r._decimal_basis, r._units): r for r in readings}
     for pair in combinations(formats.values(), 2):
         check_numbers(*pair)
     # One index 0 shows that all LIBSVM files are zero-based.
-    first = max(found, key=lambda names: _get_base(names) == 0)
+    first = max(known, key=lambda names: _get_base(names) == 0)
     width = max(
-        one.reading.last_index + 1 if _is_shifted(one, first) else one.width for one in found
+        one.reading.last_index + 1 if _is_shifted(one, first) else one.width for one in known
     )
-    classes = _merge([tuple(names.classes) for names in found])
+    classes = _merge([tuple(names.classes) for names in known])
     labels = first.classes
     if classes != [*labels]:
         labels = {name: label for label, name in enumerate(sorted(classes))}
-    features = _merge([names.features for names in found])
+    features = _merge([names.features for names in known])
     if tuple(features) != first.features:
         titles = [*dict.fromkeys(map(get_title, features))]
         features.sort(key=lambda name: (titles.index(get_title(name)), name))
@@ -85,20 +85,23 @@ def align(data: Any, names: Names | None, argument: str) -> Any:
         ArgumentError: ``data`` has an unknown class, lacks a column, or has other units or another
             index base.
     """
-    if names is None or (own := find_names(data)) is None:
+    if names is None or (given := find_names(data)) is None:
         return data
-    if own.reading is not None and names.reading is not None:
-        check_label(own.reading, names.reading, argument)
-        check_numbers(own.reading, names.reading)
+    if given.reading is not None and names.reading is not None:
+        check_label(given.reading, names.reading, argument)
+        check_numbers(given.reading, names.reading)
     changes: dict[str, Any] = {}
     # A file whose class names happen to be numbers has no classes.
-    has_classes = own.classes or (own.reading and names.reading)
-    if names.classes and has_classes and [*own.classes] != [*names.classes]:
-        changes |= {"y": _relabel(data, own, names, argument), "classes": tuple(names.classes)}
-    if _is_libsvm(own) and _is_libsvm(names):
-        changes |= _move_indices(data.X, own, names, argument)
-    elif names.features and own.features not in ((), names.features):
-        changes |= {"X": _select_columns(data.X, own, names, argument), "features": names.features}
+    has_classes = given.classes or (given.reading and names.reading)
+    if names.classes and has_classes and [*given.classes] != [*names.classes]:
+        changes |= {"y": _relabel(data, given, names, argument), "classes": tuple(names.classes)}
+    if _is_libsvm(given) and _is_libsvm(names):
+        changes |= _move_indices(data.X, given, names, argument)
+    elif names.features and given.features not in ((), names.features):
+        changes |= {
+            "X": _select_columns(data.X, given, names, argument),
+            "features": names.features,
+        }
     return replace(data, **changes) if changes else data
 
 
@@ -126,18 +129,18 @@ def _merge(lists: list[tuple[str, ...]]) -> list[str]:
     return merged
 
 
-def _relabel(data: Dataset, own: Names, names: Names, argument: str) -> NDArray[Any]:
+def _relabel(data: Dataset, given: Names, names: Names, argument: str) -> NDArray[Any]:
     present, inverse = np.unique(data.y, return_inverse=True)
-    by_label = {label: name for name, label in own.classes.items()}
+    by_label = {label: name for name, label in given.classes.items()}
     wanted = [by_label.get(label, str(label)) for label in present.tolist()]
-    places = locate(wanted, [*names.classes])
-    if unknown := [name for name, j in zip(wanted, places, strict=True) if j < 0]:
+    indices = locate(wanted, [*names.classes])
+    if unknown := [name for name, j in zip(wanted, indices, strict=True) if j < 0]:
         raise ArgumentError(
             f"{argument} has the classes {listing(unknown)}, which are not among the known ones, "
             f"{listing([*names.classes])}; correct or remove those samples, or load all files with "
             "like=, a Dataset that has every class"
         )
-    return cast("NDArray[Any]", np.array([*names.classes.values()])[places][inverse])
+    return cast("NDArray[Any]", np.array([*names.classes.values()])[indices][inverse])
 
 
 def get_title(name: str) -> str:
@@ -145,23 +148,23 @@ def get_title(name: str) -> str:
     return _CATEGORY.sub("=", name)
 
 
-def _select_columns(X: Any, own: Names, names: Names, argument: str) -> Any:
-    has_header = {one.reading is None or one.reading.header is not None for one in (own, names)}
-    endings = [[_CATEGORY.findall(name) for name in one.features] for one in (own, names)]
+def _select_columns(X: Any, given: Names, names: Names, argument: str) -> Any:
+    has_header = {one.reading is None or one.reading.header is not None for one in (given, names)}
+    endings = [[_CATEGORY.findall(name) for name in one.features] for one in (given, names)]
     if len(has_header) == 2 and endings[0] == endings[1]:  # one has the titles x1, x2, ...
         return X
-    places = np.array(locate(names.features, own.features))
-    titles = {*map(get_title, own.features)}
-    wanted = dict.fromkeys(get_title(names.features[j]) for j in np.flatnonzero(places < 0))
+    indices = np.array(locate(names.features, given.features))
+    titles = {*map(get_title, given.features)}
+    wanted = dict.fromkeys(get_title(names.features[j]) for j in np.flatnonzero(indices < 0))
     missing = [title.removesuffix("=") for title in wanted if title not in titles]
-    if missing or len({*own.features}) < own.width:
+    if missing or len({*given.features}) < given.width:
         fault = f"lacks the columns {listing(missing)}" if missing else "has a column name twice"
         raise ArgumentError(
-            f"{argument} {fault}; it has {listing(own.features)}. Files are matched by the names "
+            f"{argument} {fault}; it has {listing(given.features)}. Files are matched by the names "
             "in their headers, so give each column the same name and kind of values in all files, "
             "or load the file with like="
         )
-    return X[:, places] * (places >= 0)
+    return X[:, indices] * (indices >= 0)
 
 
 def _is_libsvm(names: Names) -> bool:
@@ -173,24 +176,24 @@ def _get_base(names: Names) -> int | None:
     return getattr(names.reading, "first_index", None)
 
 
-def _is_shifted(own: Names, names: Names) -> bool:
+def _is_shifted(given: Names, names: Names) -> bool:
     """Return whether a file was read as one-based, but belongs to zero-based files."""
-    return _is_libsvm(own) and _get_base(own) is None and _get_base(names) == 0
+    return _is_libsvm(given) and _get_base(given) is None and _get_base(names) == 0
 
 
-def _move_indices(X: Any, own: Names, names: Names, argument: str) -> dict[str, Any]:
+def _move_indices(X: Any, given: Names, names: Names, argument: str) -> dict[str, Any]:
     """Return the fields of a LIBSVM dataset that change with the index base or the width."""
-    shift = int(_is_shifted(own, names))
-    if _is_shifted(names, own) or (shift and own.reading.last_index >= names.width):
+    shift = int(_is_shifted(given, names))
+    if _is_shifted(names, given) or (shift and given.reading.last_index >= names.width):
         raise ArgumentError(
             f"{argument} and the training data may count their features from different indices, "
             "since only one of the LIBSVM files has an index 0; load both with zero_based="
         )
-    if not shift and own.width == names.width:
+    if not shift and given.width == names.width:
         return {}
     rows = sparse.csr_array(X)
-    shape = X.shape[0], max(own.width + shift, names.width)
+    shape = X.shape[0], max(given.width + shift, names.width)
     rows = sparse.csr_array((rows.data, rows.indices + shift, rows.indptr), shape=shape)
     rows = rows[:, : names.width]
-    reading = own.reading.with_indices(0, own.reading.last_index) if shift else own.reading
+    reading = given.reading.with_indices(0, given.reading.last_index) if shift else given.reading
     return {"X": rows if sparse.issparse(X) else rows.toarray(), "reading": reading}

@@ -84,7 +84,7 @@ class Reading:
         return reading
 
     def _list_used(self) -> list[int]:
-        """Return the places of the label column and of the feature columns, in that order."""
+        """Return the indices of the label column and of the feature columns, in that order."""
         roles = [column.role for column in self.columns]
         return [j for used in ("label", "feature") for j, role in enumerate(roles) if role == used]
 

@@ -37,12 +37,12 @@ def check_one_label(source: Source) -> None:
         for line, text in enumerate(head, start=1)
         if text and not (line == 1 and _SIZES.fullmatch(text))
     }
-    found = {line: match for line, match in matches.items() if match}
-    labels = {line: match["labels"] or "" for line, match in found.items()}
-    pairs = max((match["pairs"].count(":") for match in found.values()), default=0)
+    parsed = {line: match for line, match in matches.items() if match}
+    labels = {line: match["labels"] or "" for line, match in parsed.items()}
+    pairs = max((match["pairs"].count(":") for match in parsed.values()), default=0)
     # A table may end in a time, as in "3,Mon 10:30".
     is_numeric = all(re.fullmatch(r"[-+\d, ]*", label) for label in labels.values())
-    if len(found) < len(matches) or pairs < (1 if is_numeric else 2):
+    if len(parsed) < len(matches) or pairs < (1 if is_numeric else 2):
         return
     for line, label in labels.items():
         if "," in label:

@@ -7,7 +7,7 @@ from typing import Any, final
 
 import numpy as np
 
-from dectool._batched._graph_breaks import STOPS, NotVectorized
+from dectool._batched._graph_breaks import GRAPH_BREAKS, NotVectorized
 from dectool._batched._pure import CONSTANTS, PureCopy
 from dectool._batched._values import RANKS, RUNNING_RANK, Batched, combine, stacked
 from dectool.problems._arrays import FloatArray, IndexArray
@@ -167,15 +167,15 @@ class BatchedFunction:
         """Return the flattened results at X (k, batch, dim); ``None`` if the ranks need a loop."""
         results = np.empty(X.shape if self._result else X.shape[:2], X.dtype)
         # A batched step may be running, which a failure here must not stop.
-        stops: list[NotVectorized] = []
+        graph_breaks: list[NotVectorized] = []
         try:
-            with RANKS.set(len(X)), STOPS.set(stops), RUNNING_RANK.set(None):
-                for place in range(X.shape[1]):
-                    x = Batched(X[:, place].copy().reshape(len(X), *self._shape))
+            with RANKS.set(len(X)), GRAPH_BREAKS.set(graph_breaks), RUNNING_RANK.set(None):
+                for point in range(X.shape[1]):
+                    x = Batched(X[:, point].copy().reshape(len(X), *self._shape))
                     rows = self._check_result(self._copy.function(x, *arguments))
-                    results[:, place] = rows.reshape(len(X), *results.shape[2:])
-            if stops:  # NumPy has caught it
-                raise stops[0]
+                    results[:, point] = rows.reshape(len(X), *results.shape[2:])
+            if graph_breaks:  # NumPy has caught it
+                raise graph_breaks[0]
         except NotVectorized, Exception:  # the loop raises a true error again
             self._has_failed = True
             return None

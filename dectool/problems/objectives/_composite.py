@@ -171,13 +171,13 @@ class Composite(Derived):
         x = np.asarray(self._regularizer.prox(np.zeros((1, 1, self.dim)), 1.0 / L), np.float64)
         scale = float(np.linalg.norm(gradient_of(self._smooth, np.zeros_like(x))))
         g, bend = gradient_of(self._smooth, x), L
-        y, t, reached, allowed = x, 1.0, math.inf, 0.0
+        y, t, residual, allowed = x, 1.0, math.inf, 0.0
         for step in range(_STEPS):
             moved = np.asarray(self._regularizer.prox(y - g / bend, 1.0 / bend), np.float64)
             # A longer step moves farther, so this bounds the gradient mapping for 1 / L.
-            reached = L * float(np.linalg.norm(y - moved))
+            residual = L * float(np.linalg.norm(y - moved))
             allowed = TOLERANCE * max(scale, L * float(np.linalg.norm(moved)))
-            if reached <= 1e-2 * allowed or (reached <= allowed and np.array_equal(moved, x)):
+            if residual <= 1e-2 * allowed or (residual <= allowed and np.array_equal(moved, x)):
                 return moved.reshape(-1)
             # Adaptive restart: reset the momentum when it points uphill.
             if float(np.vdot(y - moved, moved - x)) > 0.0:
@@ -190,10 +190,10 @@ class Composite(Derived):
             seen = float(np.vdot(g_next - g, change)) / (float(np.vdot(change, change)) or 1.0)
             bend = min(L, max(2.0 * seen, 0.9 * bend, 0.01 * L)) if step < _ADAPTIVE_STEPS else L
             x, y, g, t = moved, y_next, g_next, t_next
-        if reached <= allowed:
+        if residual <= allowed:
             return x.reshape(-1)
         raise ArgumentError(
             f"the optimum of {self!r} was not found in {_STEPS} steps: the gradient mapping is "
-            f"{reached:.3g}, above {allowed:.3g}. It is too ill-conditioned: use l2 > 0, and "
+            f"{residual:.3g}, above {allowed:.3g}. It is too ill-conditioned: use l2 > 0, and "
             "standardized data"
         )

@@ -73,8 +73,8 @@ class Features(ABC):
         """Return k m consecutive rows as those of k ranks, without a copy."""
 
     @abstractmethod
-    def take(self, places: IndexArray) -> Self:
-        """Return a copy of some rows of one rank as those of k ranks; ``places`` is (k, m)."""
+    def take(self, indices: IndexArray) -> Self:
+        """Return a copy of some rows of one rank as those of k ranks; ``indices`` is (k, m)."""
 
     @abstractmethod
     def astype(self, dtype: DTypeLike) -> Self:
@@ -159,9 +159,9 @@ class Dense(Features):
         d = self.shape[2]
         return Dense(self._rows.reshape(-1, d)[start : start + k * m].reshape(k, m, d))
 
-    def take(self, places: IndexArray) -> Dense:
+    def take(self, indices: IndexArray) -> Dense:
         """See `Features.take`."""
-        return Dense(self._rows[0].take(places, 0))
+        return Dense(self._rows[0].take(indices, 0))
 
     def astype(self, dtype: DTypeLike) -> Dense:
         """See `Features.astype`."""
@@ -222,8 +222,8 @@ class Sparse(Features):
         result = np.empty((k, W.shape[1], d, d, *W.shape[3:]), dtype=W.dtype)
         for j in range(k):
             A = self.view(j * m, 1, m)._rows
-            for place in np.ndindex(W.shape[1], *W.shape[3:]):
-                b, c = place[0], place[1:]
+            for index in np.ndindex(W.shape[1], *W.shape[3:]):
+                b, c = index[0], index[1:]
                 result[(j, b, slice(None), slice(None), *c)] = (
                     A.T @ scale_rows(A, W[(j, b, slice(None), *c)])
                 ).toarray()
@@ -253,18 +253,18 @@ class Sparse(Features):
         """See `Features.view`."""
         rows = self._rows
         indptr = rows.indptr[start : start + k * m + 1]
-        own = slice(indptr[0], indptr[-1])
+        segment = slice(indptr[0], indptr[-1])
         # SciPy would copy a small view of a large array.
-        data, indices = (np.asarray(memoryview(a[own])) for a in (rows.data, rows.indices))
+        data, indices = (np.asarray(memoryview(a[segment])) for a in (rows.data, rows.indices))
         return Sparse(_csr(data, indices, indptr - indptr[0], (k * m, self.shape[2])), k)
 
-    def take(self, places: IndexArray) -> Sparse:
+    def take(self, indices: IndexArray) -> Sparse:
         """See `Features.take`."""
-        return Sparse(self._rows[places.ravel()], len(places))
+        return Sparse(self._rows[indices.ravel()], len(indices))
 
     def pad(self, shards: list[slice], m: int) -> Sparse:
         """Return some ranges of rows as ranks with m rows each, filled up with zeros."""
-        parts = [self._rows[own] for own in shards]
+        parts = [self._rows[shard_indices] for shard_indices in shards]
         for part in parts:
             part.resize((m, self.shape[2]))
         rows = sparse.vstack(parts, format="csr")
@@ -329,7 +329,7 @@ def _largest(A: Any) -> float:
         return float(np.linalg.eigvalsh((left @ right).toarray())[-1])
     # Scaled by the sum of all eigenvalues, because Lanczos treats tiny values as zero.
     operator, size = (lambda v: left @ (right @ v) / scale), left.shape[0]
-    found = lanczos(operator, size, restarts=300)
-    if found is None:  # Many eigenvalues are close to the largest: accept fewer digits.
-        found = lanczos(operator, size, restarts=300, tol=1e-6)
-    return scale if found is None else scale * found
+    eigenvalue = lanczos(operator, size, restarts=300)
+    if eigenvalue is None:  # Many eigenvalues are close to the largest: accept fewer digits.
+        eigenvalue = lanczos(operator, size, restarts=300, tol=1e-6)
+    return scale if eigenvalue is None else scale * eigenvalue

@@ -195,8 +195,8 @@ class FromFunctions(FunctionProblem):
         self._tensors: dict[np.dtype[Any], list[Any]] = {}
         self._unpacks = _takes_items(loss, shards[0])
         lengths = [{_length(leaf) for leaf in _leaves(shard)} - {None} for shard in shards]
-        if all(len(found) == 1 for found in lengths):
-            self._shard_sizes = np.array([found.pop() for found in lengths])
+        if all(len(shard_lengths) == 1 for shard_lengths in lengths):
+            self._shard_sizes = np.array([shard_lengths.pop() for shard_lengths in lengths])
         if (first := self._find_first()) is not None:
             self._loss.check(shape, self._arguments(first, np.empty(0)), compare=check)
         if self._tensors:
@@ -376,16 +376,18 @@ class FromFunctions(FunctionProblem):
         X: FloatArray,
         V: Any = None,
     ) -> FloatArray:
-        found = zeros_on(X, (*X.shape[:2], *shape))
-        points, places = X.reshape(*X.shape[:2], *self._shape), range(X.shape[1])
+        results = zeros_on(X, (*X.shape[:2], *shape))
+        points, point_indices = X.reshape(*X.shape[:2], *self._shape), range(X.shape[1])
         for j, rank in enumerate(self._ranks[rows].tolist()):
             if self._shard_sizes is not None and not self._shard_sizes[rank]:
                 continue
             arguments = self._arguments(rank, X, None if chosen is None else chosen[j])
-            for place in places:
-                v = () if V is None else (V[j, place],)
-                found[j, place] = function(points[j, place], arguments, *v).reshape(shape)
-        return found
+            for point_index in point_indices:
+                v = () if V is None else (V[j, point_index],)
+                results[j, point_index] = function(points[j, point_index], arguments, *v).reshape(
+                    shape
+                )
+        return results
 
     def _arguments(self, rank: int, like: Any, chosen: Any = None) -> Sequence[Any]:
         """Return the arguments after x, for a point with the dtype and the device of ``like``."""
@@ -433,10 +435,10 @@ def _check_shards(data: Any, n: int | None, partition: Partition, seed: int) -> 
     if not shards or n not in (None, len(shards)):
         raise ArgumentError(f"data has {len(shards)} shards, and n={n}; {hint}")
     axes = [[np.ndim(leaf) for leaf in _leaves(shard)] for shard in shards]
-    for rank, found in enumerate(axes):
-        if found != axes[0]:
+    for rank, shard_axes in enumerate(axes):
+        if shard_axes != axes[0]:
             raise ArgumentError(
-                f"the arrays of data[{rank}] have {found} axes, but those of data[0] have "
+                f"the arrays of data[{rank}] have {shard_axes} axes, but those of data[0] have "
                 f"{axes[0]}; {hint}"
             )
     return shards
@@ -467,9 +469,9 @@ def _map(function: Callable[[Any], Any], shard: Any, mapping: Any = dict) -> Any
 
 
 def _leaves(shard: Any) -> list[Any]:
-    found: list[Any] = []
-    _map(found.append, shard)
-    return found
+    leaves: list[Any] = []
+    _map(leaves.append, shard)
+    return leaves
 
 
 def _length(leaf: Any) -> int | None:

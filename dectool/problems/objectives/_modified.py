@@ -182,15 +182,15 @@ class Penalized(_Modified):
         """Return the weighted penalty (k, batch)."""
         if self._own is None:
             return self._weight * (X * X / (1.0 + X * X)).sum(axis=-1)
-        found = [self._own.value(x) for x in X.reshape(-1, *self._shape)]
-        return self._weight * np.array(found, X.dtype, like=X).reshape(X.shape[:2])
+        values = [self._own.value(x) for x in X.reshape(-1, *self._shape)]
+        return self._weight * np.array(values, X.dtype, like=X).reshape(X.shape[:2])
 
     def _slope(self, X: FloatArray) -> Any:
         """Return the gradient of the weighted penalty (k, batch, dim)."""
         if self._own is None:
             return 2.0 * self._weight * X / np.square(1.0 + X * X)
-        found = [self._own.gradient(x) for x in X.reshape(-1, *self._shape)]
-        return self._weight * np.array(found, X.dtype, like=X).reshape(X.shape)
+        gradients = [self._own.gradient(x) for x in X.reshape(-1, *self._shape)]
+        return self._weight * np.array(gradients, X.dtype, like=X).reshape(X.shape)
 
     def _values(self, X: FloatArray, rows: Rows) -> Any:
         return super()._values(X, rows) + self._penalty(X)
@@ -234,14 +234,17 @@ class Penalized(_Modified):
         if self._own._grad is not None:
             return base + differentiate_along(self._slope, X, V)
         pairs = zip(X.reshape(-1, *self._shape), V.reshape(-1, self.dim), strict=True)
-        found = [self._own.gradient(x, (), v) for x, v in pairs]
-        return base + self._weight * np.array(found, X.dtype, like=X).reshape(X.shape)
+        products = [self._own.gradient(x, (), v) for x, v in pairs]
+        return base + self._weight * np.array(products, X.dtype, like=X).reshape(X.shape)
 
     def _metrics(self, X: FloatArray) -> dict[str, Any]:
         if not self._is_costly:
             return super()._metrics(X)
-        found = self._base._metrics(X)
-        return {**found, "objective": found["objective"] + float(self._penalty(X)[0, 0])}
+        base_metrics = self._base._metrics(X)
+        return {
+            **base_metrics,
+            "objective": base_metrics["objective"] + float(self._penalty(X)[0, 0]),
+        }
 
     def _local_metrics(self, X: FloatArray, rank: int) -> dict[str, Any]:
         if not self._is_costly:

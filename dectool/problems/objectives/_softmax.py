@@ -62,8 +62,8 @@ class SoftmaxRegression(Classifier):
         # Shifting the scores leaves the loss unchanged and keeps exp from overflowing.
         highest = Z.max(axis=-1, keepdims=True)
         Z -= highest
-        own = (Z * s.t[:, None]).sum(axis=-1)
-        losses = np.log(np.exp(Z).sum(axis=-1)) - own
+        label_logits = (Z * s.t[:, None]).sum(axis=-1)
+        losses = np.log(np.exp(Z).sum(axis=-1)) - label_logits
         total: FloatArray = (losses * s.w[:, None]).sum(axis=-1)
         return total
 

@@ -13,9 +13,9 @@ from dectool._utils._torch_compat import abandon_capture
 
 
 @cache  # cuBLAS keeps a workspace for each stream that it has seen
-def get_stream(place: torch.device, index: int) -> torch.cuda.Stream:
+def get_stream(device: torch.device, index: int) -> torch.cuda.Stream:
     """Return one of the process's streams for graphs."""
-    return torch.cuda.Stream(place)  # type: ignore[no-untyped-call]
+    return torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
 
 
 @cache
@@ -35,17 +35,17 @@ def capture(work: Callable[[], object], generator: torch.Generator) -> Callable[
     Replays draw from ``generator`` in place of the GPU's default one, so that concurrent graphs
     each have their own seed. It waits for the GPU, and empties PyTorch's cache of memory.
     """
-    place = generator.device
+    device = generator.device
     graph = torch.cuda.CUDAGraph()
     pool = torch.cuda.graph_pool_handle()
-    default = torch.cuda.default_generators[place.index]
+    default = torch.cuda.default_generators[device.index]
     usual = default.graphsafe_get_state()
     default.graphsafe_set_state(generator)
     try:
         with torch.cuda.graph(graph, pool, torch.cuda.current_stream()):
             work()
     except BaseException:
-        abandon_capture(graph, place, pool)
+        abandon_capture(graph, device, pool)
         raise
     finally:
         default.graphsafe_set_state(usual)

@@ -103,10 +103,10 @@ def check_casts(copies: Copies, batch: Samples, dtypes: Any, name: str) -> None:
     cast = f"{name} has {small[0]} values, which are converted to int64"
     fix = "pass collate_fn=torch.utils.data.default_collate, with which nothing is converted"
     try:
-        found = evaluate(batch)
+        actual = evaluate(batch)
     except Exception as error:
         raise ArgumentError(f"{cast}, and then the model or the loss fails; {fix}") from error
-    if not all(map(partial(torch.allclose, equal_nan=True), found, expected, strict=False)):
+    if not all(map(partial(torch.allclose, equal_nan=True), actual, expected, strict=False)):
         raise ArgumentError(
             f"{cast}, and that changes the outputs or the loss; {fix}, or pass int64 values to "
             "confirm the conversion"
@@ -126,13 +126,17 @@ def check_gradient(copies: Copies, batch: Any, original: torch.nn.Module | None)
             expected = _differentiate_original(original, copies, batch)
     with _borrow(original, copies, x):
         with translate_errors(copies, batch):
-            found = _check_stateless(copies, x, batch)
+            actual = _check_stateless(copies, x, batch)
         note_padding(copies, batch)
         if original is None or expected is None:
             return
-        reached = [name for name, p in original.named_parameters() if p.grad is not None]
-    if reached or not _is_close(found, expected):
-        what = f"the parameter {reached[0]!r}" if reached else "a value or a gradient hook"
+        with_gradients = [name for name, p in original.named_parameters() if p.grad is not None]
+    if with_gradients or not _is_close(actual, expected):
+        what = (
+            f"the parameter {with_gradients[0]!r}"
+            if with_gradients
+            else "a value or a gradient hook"
+        )
         raise ArgumentError(
             f"the loss, or a closure in the model, uses {what} of the original model, but each "
             f"rank trains a copy; {USE_COMPUTE_LOSS}, use only the model that it gets, and replace "
@@ -142,7 +146,7 @@ def check_gradient(copies: Copies, batch: Any, original: torch.nn.Module | None)
         return
     with _borrow(original, copies, copies.start), translate_errors(copies, batch):
         with_constant_original = _differentiate(copies, x, batch)
-    if not _is_close(with_constant_original, found):
+    if not _is_close(with_constant_original, actual):
         advise(
             "the loss, or a closure in the model, reads the original model without gradients, and "
             "that model stays constant, since each rank trains a copy; to read the trained one, "
@@ -294,7 +298,7 @@ def _borrow(
     return borrow_model(original, copies.template, copies.split_point(x))
 
 
-def _is_close(found: FloatArray, expected: FloatArray) -> bool:
-    tolerance = 1e-3 if found.dtype == np.float32 else 1e-5  # a loss may compute in float32
+def _is_close(actual: FloatArray, expected: FloatArray) -> bool:
+    tolerance = 1e-3 if actual.dtype == np.float32 else 1e-5  # a loss may compute in float32
     with np.errstate(all="ignore"):
-        return not np.linalg.norm(found - expected) > tolerance * np.linalg.norm(expected)
+        return not np.linalg.norm(actual - expected) > tolerance * np.linalg.norm(expected)

@@ -198,32 +198,34 @@ class Loop:
         return sketch_batch(shard.source.read(shard.select_random(8), 0))
 
     def read_batch(
-        self, like: Any, ranks: IndexArray, rank: int, places: IndexArray, seed: int
+        self, like: Any, ranks: IndexArray, rank: int, indices: IndexArray, seed: int
     ) -> Any:
         """Return the batch at some positions in a shard; a device keeps the shards of ``ranks``."""
-        self._place_shards(like, len(ranks))
+        self._upload_shards(like, len(ranks))
         shard = self.open_shard(rank)
-        return shard.read_batch(like, shard.indices[places], seed)
+        return shard.read_batch(like, shard.indices[indices], seed)
 
     def read_batches(
         self,
         like: Any,
         kept: IndexArray,
         ranks: IndexArray,
-        places: Sequence[IndexArray],
+        indices: Sequence[IndexArray],
         seeds: Sequence[int],
     ) -> Iterator[Any]:
         """Yield the result of :meth:`read_batch` for each of ``ranks``; a device keeps ``kept``."""
         shards = [*map(self.open_shard, ranks.tolist())]
         if not (is_device_array(like) and all(shard.source.columns for shard in shards)):
             read = partial(self.read_batch, like, kept)
-            return map(read, ranks.tolist(), places, seeds, strict=True)
-        self._place_shards(like, len(kept))
-        pairs = zip(shards, places, strict=True)
-        batches = gather_batches([shard.locate(like, shard.indices[own]) for shard, own in pairs])
+            return map(read, ranks.tolist(), indices, seeds, strict=True)
+        self._upload_shards(like, len(kept))
+        pairs = zip(shards, indices, strict=True)
+        batches = gather_batches(
+            [shard.locate(like, shard.indices[rank_indices]) for shard, rank_indices in pairs]
+        )
         return map(Shard.pack, shards, batches, strict=True)
 
-    def _place_shards(self, like: Any, count: int) -> None:
+    def _upload_shards(self, like: Any, count: int) -> None:
         """Give a device that serves several shards their whole dataset."""
         columns = self._shards[0].source.columns if self._shards else None
         if columns and count > 1 and is_device_array(like):
@@ -237,10 +239,10 @@ class Loop:
         """Return whether the samples of a shard come from the dataset for each batch."""
         return self.open_shard(rank).source.reader is not None
 
-    def list_samples(self, rank: int, places: IndexArray, seed: int) -> list[Any]:
+    def list_samples(self, rank: int, indices: IndexArray, seed: int) -> list[Any]:
         """Return copies of the samples at some positions in a shard."""
         shard = self.open_shard(rank)
-        return shard.source.list_samples(shard.indices[places], seed)
+        return shard.source.list_samples(shard.indices[indices], seed)
 
     def select_common(self, rank: int) -> list[Any]:
         """Return a rank's part of the samples for the running statistics of the averaged model."""
@@ -295,7 +297,7 @@ class Loop:
         """Return the values of some ranks, and the scores of test batches or else of the shards."""
         shards = [*map(self.open_shard, ranks)]
         test = None if tested is None else self._open_test()
-        self._place_shards(x, len(shards))
+        self._upload_shards(x, len(shards))
         read = [*shards, *filter(None, [test])]
         return self._run_passes(x, read, partial(self._score_passes, x, shards, tested))
 
@@ -320,9 +322,11 @@ class Loop:
             # Real processes share the test batches, and may not agree on a size.
             parts = test.split(x, size if tested == slice(None) else None)[tested]
             jobs.append(partial(test.evaluate, forward, parts=parts, like=x))
-        if tested is not None and (own := choose_statistics()):
+        if tested is not None and (statistics := choose_statistics()):
             values = self._run_jobs(x, jobs[:count], None)
-            return [score.loss for score in values], self._run_jobs(x, jobs[count:] or jobs, own)
+            return [score.loss for score in values], self._run_jobs(
+                x, jobs[count:] or jobs, statistics
+            )
         scores = self._run_jobs(x, jobs, None)
         return [score.loss for score in scores[:count]], scores[count:] or scores
 
@@ -337,7 +341,9 @@ class Loop:
     def compute_values(self, X: FloatArray, ranks: IndexArray) -> FloatArray:
         """Return the values (k, batch) of some ranks at X (k, batch, dim), in evaluation mode."""
         rows = zip(X, ranks.tolist(), strict=True)
-        return np.array([[self._score(x, [rank], None)[0][0] for x in own] for own, rank in rows])
+        return np.array(
+            [[self._score(x, [rank], None)[0][0] for x in points] for points, rank in rows]
+        )
 
     def compute_objective(self, x: FloatArray) -> float:
         """Return the mean of the local values."""
@@ -377,5 +383,5 @@ class Loop:
                 scores = [one.evaluate(forward, model, one.split(x, size), x) for one in shards]
             return compute_accuracy(scores)
 
-        self._place_shards(x, len(shards))
+        self._upload_shards(x, len(shards))
         return self._run_passes(x, shards, classify)

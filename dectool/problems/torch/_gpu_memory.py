@@ -70,14 +70,14 @@ def list_output_sizes(model: torch.nn.Module, samples: int) -> Iterator[list[int
         yield sizes
 
 
-def read_memory(place: torch.device) -> Memory:
+def read_memory(device: torch.device) -> Memory:
     """Return the memory of a GPU, within the fraction that the process has limited itself to."""
-    if place.type != "cuda":
+    if device.type != "cuda":
         return Memory(_MOCK_MEMORY, 0, _MOCK_MEMORY, _MOCK_MEMORY)
-    free, total = torch.cuda.mem_get_info(place)
-    allowed = int(torch.cuda.get_per_process_memory_fraction(place) * total)
-    reserved = torch.cuda.memory_reserved(place)
-    allocated = torch.cuda.memory_allocated(place)
+    free, total = torch.cuda.mem_get_info(device)
+    allowed = int(torch.cuda.get_per_process_memory_fraction(device) * total)
+    reserved = torch.cuda.memory_reserved(device)
+    allocated = torch.cuda.memory_allocated(device)
     unreserved = min(free, allowed - reserved)
     return Memory(total, allocated, unreserved + reserved - allocated, unreserved)
 
@@ -115,9 +115,9 @@ def run_with_size(
             return result
 
 
-def _estimate_size(place: torch.device, item: Footprint) -> int:
+def _estimate_size(device: torch.device, item: Footprint) -> int:
     """Return a power of two whose pass takes up to a quarter of the GPU."""
-    memory = read_memory(place)
+    memory = read_memory(device)
     # The state may still grow by as much as the run has allocated so far.
     budget = min(memory.total // 4, (memory.available - memory.allocated) // 2)
     size = _LARGEST_COUNT

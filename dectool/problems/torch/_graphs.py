@@ -3,8 +3,8 @@
 A graph freezes Python's control flow, attributes and random draws. So a pass is captured only after
 an ordinary one has changed no Python value and drawn nothing on the host. From then on, further
 passes have no effect, and the graph is compared with some. Every call checks that the values are
-still the same. After any doubt, the run takes ordinary passes. If a later comparison proves that a
-graph has missed a change, earlier steps may be wrong, so it raises.
+still the same. If any check fails, the run takes ordinary passes. If a later comparison proves that
+a graph has missed a change, earlier steps may be wrong, so it raises.
 """
 
 from __future__ import annotations
@@ -82,19 +82,19 @@ class _Graph:
     """A captured pass, with its own stream, generator, inputs and result."""
 
     def __init__(self, write: Write, job: Job, seeder: Seeder, stream: torch.cuda.Stream) -> None:
-        place = job.x.device
+        torch_device = job.x.device
         x = torch.empty_like(job.into).copy_(job.x)
-        batch = copy_batch(job.batch, place)
+        batch = copy_batch(job.batch, torch_device)
         self.stream = stream
         self._inputs = [x, *_list_items(batch)]
         self._result = torch.empty_like(job.into)
-        self._generator = torch.Generator(place)
+        self._generator = torch.Generator(torch_device)
         self._work = partial(write, x, batch, self._result)  # it keeps the memory of the graph
         stream.wait_stream(torch.cuda.current_stream())
         try:
             with torch.cuda.stream(stream), _capture.forbid_waits():
                 # Libraries set up their handles and choose their kernels in a first pass.
-                with seeder.seed(job.seed, place), redirect_stdout(io.StringIO()) as printed:
+                with seeder.seed(job.seed, torch_device), redirect_stdout(io.StringIO()) as printed:
                     self._work()
                 if printed.getvalue():
                     raise _DeclinedError("a pass prints")
@@ -325,8 +325,8 @@ def _is_power(number: int, base: int) -> bool:
     return number == base or (number % base == 0 and _is_power(number // base, base))
 
 
-def _is_close(found: torch.Tensor, expected: torch.Tensor) -> bool:
+def _is_close(actual: torch.Tensor, expected: torch.Tensor) -> bool:
     """Return whether gradients agree up to rounding; those of a diverged run show nothing."""
-    error = torch.linalg.vector_norm(found - expected, dim=-1)
+    error = torch.linalg.vector_norm(actual - expected, dim=-1)
     length = torch.linalg.vector_norm(expected, dim=-1)
-    return bool(((error <= _TOLERANCES[found.dtype] * length) | ~length.isfinite()).all())
+    return bool(((error <= _TOLERANCES[actual.dtype] * length) | ~length.isfinite()).all())

@@ -291,11 +291,11 @@ class Copies:
         self, x: FloatArray, batch: Any, count: int, seed: int, into: FloatArray, v: Any = None
     ) -> None:
         """Write the gradient at x (dim,) on ``count`` samples, or the Hessian times v."""
-        places = self.unflatten(to_tensor(into, x)).values()
+        outputs = self.unflatten(to_tensor(into, x)).values()
         loss = partial(self.forward.train, batch)
         with limit_threads(count * self._width), self.replica.seed(seed):
             self.replica.write_gradient(
-                self.split_point(x), loss, places, () if v is None else self.split_point(v)
+                self.split_point(x), loss, outputs, () if v is None else self.split_point(v)
             )
 
     def _create_passes(self, device: Any) -> GraphedPasses:
@@ -339,10 +339,12 @@ class Copies:
         """Return a context that has the function from inputs to the outputs of the model x."""
         if isinstance(typical, torch.nn.Module):
             return nullcontext(typical)
-        judged = judged_model.get()
-        is_own = typical is keep_statistics
-        if is_own or (judged is not None and judged.has_changes):
-            replica: Replica = judged.create_replica(self, with_statistics=is_own)
+        evaluated = judged_model.get()
+        uses_running_statistics = typical is keep_statistics
+        if uses_running_statistics or (evaluated is not None and evaluated.has_changes):
+            replica: Replica = evaluated.create_replica(
+                self, with_statistics=uses_running_statistics
+            )
             return replica.evaluate(self.split_point(x), typical)
         if self.is_plain:
             return self.replica.evaluate(self.split_point(x), typical)

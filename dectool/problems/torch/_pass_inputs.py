@@ -19,7 +19,7 @@ from dectool._user_code._inputs import (
     read_structure,
 )
 from dectool._user_code._walk import list_names
-from dectool._utils._torch_compat import get_own_buffers, version
+from dectool._utils._torch_compat import get_direct_buffers, version
 from dectool.problems.torch._model import list_trained
 from dectool.problems.torch._replica import uses_batch_statistics
 
@@ -50,7 +50,7 @@ class PassInputs:
 
     def __init__(self, model: torch.nn.Module, losses: Any) -> None:
         norms = filter(uses_batch_statistics, model.modules())
-        statistics = [buffer for norm in norms for buffer in get_own_buffers(norm).values()]
+        statistics = [buffer for norm in norms for buffer in get_direct_buffers(norm).values()]
         skipped = {*map(id, list_trained(model)), *map(id, statistics)}
 
         def read(value: Any) -> Contents | None:
@@ -96,8 +96,8 @@ def _read_value(value: Any) -> Contents | None:
     kind = type(value)
     if issubclass(kind, torch.nn.Module):  # most attributes are empty tables of hooks
         items = vars(value).items()
-        found = {name: one for name, one in items if not isinstance(one, dict | set) or one}
-        return found | {"__class__": kind}
+        attributes = {name: one for name, one in items if not isinstance(one, dict | set) or one}
+        return attributes | {"__class__": kind}
     if issubclass(kind, torch.Tensor):
         return None if value.is_cpu else {CHECKSUM: hash((value.data_ptr(), version(value)))}
     if kind is weakref.ref:

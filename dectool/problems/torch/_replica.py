@@ -44,8 +44,8 @@ def keep_statistics(size: int) -> Iterable[Pass]:
 
 def choose_statistics() -> Typical | None:
     """Return `keep_statistics` if the accuracy is now that of a model with its own."""
-    judged = judged_model.get()
-    return keep_statistics if judged is not None and judged.has_statistics else None
+    evaluated = judged_model.get()
+    return keep_statistics if evaluated is not None and evaluated.has_statistics else None
 
 
 def uses_batch_statistics(layer: torch.nn.Module) -> bool:
@@ -121,16 +121,16 @@ class Replica:
         """
         model = self.model
         self._load(parameters)
-        for own in self._trained:
-            own.grad = None
+        for parameter in self._trained:
+            parameter.grad = None
         with torch.enable_grad():
             if direction:
                 backward_twice(lambda: compute_loss(model), self._trained, direction)
             else:  # unlike autograd.grad, backward also supports reentrant activation checkpointing
                 torch.autograd.backward(compute_loss(model))
         gradients = [
-            torch.zeros_like(own) if own.grad is None else own.grad.to_dense()
-            for own in self._trained
+            torch.zeros_like(parameter) if parameter.grad is None else parameter.grad.to_dense()
+            for parameter in self._trained
         ]
         copy_tensors(into, gradients)
 

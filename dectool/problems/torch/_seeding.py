@@ -47,9 +47,9 @@ class Seeder:
 
     def observe(self, function: Callable[[], T]) -> tuple[T, bool]:
         """Do :meth:`watch` without seeding; draws from a GPU's default generator do not count."""
-        shared, own = global_states(), self._own.read()
+        shared, private = global_states(), self._own.read()
         result = function()
-        return result, bool(changed_since(shared)) or self._own.read() != own
+        return result, bool(changed_since(shared)) or self._own.read() != private
 
     @property
     def creates_generators(self) -> bool:

@@ -134,11 +134,11 @@ class Source:
             parts = self._read_targets(np.arange(len(self)))
         parts = [*map(flatten_column, parts)]
         if not parts or parts[0].ndim != 1:
-            found = "a batch has no integer 'labels'"
+            description = "a batch has no integer 'labels'"
             if parts:
-                found = f"targets have shape {(len(self), *parts[0].shape[1:])}"
+                description = f"targets have shape {(len(self), *parts[0].shape[1:])}"
             raise ArgumentError(
-                f"partition={partition!r} needs one label for each sample, but {found}; use "
+                f"partition={partition!r} needs one label for each sample, but {description}; use "
                 '"shuffled", or pass one index array per rank'
             )
         return np.concatenate(parts)

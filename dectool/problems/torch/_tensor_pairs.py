@@ -161,33 +161,35 @@ class Pairs:
 
     def sketch_shard(self, rank: int) -> FloatArray:
         """Return a few numbers that change with a rank's samples, without a pass of the model."""
-        places = np.linspace(0, self._counts[rank] - 1, 8, dtype=np.intp)
-        chosen = self._order[self._first[rank] + places]
+        indices = np.linspace(0, self._counts[rank] - 1, 8, dtype=np.intp)
+        chosen = self._order[self._first[rank] + indices]
         rows = (part[chosen].reshape(len(chosen), -1) for part in (self._inputs, self._targets))
         means = [row.double().mean(1).numpy() for row in rows]
         return np.concatenate(means).astype(np.float32)
 
     def read_batch(
-        self, like: Any, ranks: IndexArray, rank: int, places: IndexArray, seed: int
+        self, like: Any, ranks: IndexArray, rank: int, indices: IndexArray, seed: int
     ) -> Any:
         """Return the batch at some positions in a shard; a device keeps the shards of ``ranks``."""
         if self._reader is not None:
-            return self._reader.read(self._read_shards[rank][places], seed)
-        return gather_samples(*self._locate(like, ranks, self._first[rank] + places))
+            return self._reader.read(self._read_shards[rank][indices], seed)
+        return gather_samples(*self._locate(like, ranks, self._first[rank] + indices))
 
     def read_batches(
         self,
         like: Any,
         kept: IndexArray,
         ranks: IndexArray,
-        places: Sequence[IndexArray],
+        indices: Sequence[IndexArray],
         seeds: Sequence[int],
     ) -> Iterator[Any]:
         """Yield the result of :meth:`read_batch` for each of ``ranks``; a device keeps ``kept``."""
         if self._reader is not None:
-            return map(partial(self.read_batch, like, kept), ranks, places, seeds, strict=True)
-        positions = map(np.add, self._first[ranks], places, strict=True)
-        return gather_batches([self._locate(like, kept, own) for own in positions])
+            return map(partial(self.read_batch, like, kept), ranks, indices, seeds, strict=True)
+        positions = map(np.add, self._first[ranks], indices, strict=True)
+        return gather_batches(
+            [self._locate(like, kept, rank_positions) for rank_positions in positions]
+        )
 
     def has_columns(self, rank: int) -> bool:
         """Return whether a shard's batches are rows of tensors, so that they need no seed."""
@@ -197,15 +199,15 @@ class Pairs:
         """Return whether the samples of a shard come from the dataset for each batch."""
         return self._reader is not None
 
-    def list_samples(self, rank: int, places: IndexArray, seed: int) -> list[Any]:
+    def list_samples(self, rank: int, indices: IndexArray, seed: int) -> list[Any]:
         """Return copies of the samples at some positions in a shard."""
-        return [*zip(*self.read_batch(None, np.array([rank]), rank, places, seed), strict=True)]
+        return [*zip(*self.read_batch(None, np.array([rank]), rank, indices, seed), strict=True)]
 
     def compute_gradients(
         self,
         X: FloatArray,
         rows: IndexArray,
-        places: IndexArray,
+        indices: IndexArray,
         weights: FloatArray | None = None,
         V: Any = None,
         kept: IndexArray | None = None,
@@ -215,14 +217,14 @@ class Pairs:
         Args:
             X: Points (k, batch, dim).
             rows: The ranks, (k,).
-            places: Positions in each rank's shard, (k, b).
+            indices: Positions in each rank's shard, (k, b).
             weights: Weight of each sample's loss, (k, b); default: 1 / b.
             V: Vectors in the shape of X, to return the Hessians times them instead.
             kept: The ranks whose shards a device keeps, as in :meth:`_locate`; default: ``rows``.
         """
         k, batch, dim = X.shape
         kept = rows if kept is None else kept
-        samples, chosen = self._locate(X, kept, self._first[rows, None] + places)
+        samples, chosen = self._locate(X, kept, self._first[rows, None] + indices)
         if batch > 1:
             chosen = np.repeat(chosen, batch, axis=0)
             weights = None if weights is None else np.repeat(weights, batch, axis=0)
@@ -239,9 +241,9 @@ class Pairs:
         # All ranks use the same chunk size, so that a rank's gradient is bitwise identical whether
         # it is computed alone or with others.
         for start in range(0, most, block):
-            places = np.arange(start, start + block)[None]
-            weights = np.where(places < counts, 1.0 / counts, 0.0)
-            part = self.compute_gradients(X, ranks, np.minimum(places, counts - 1), weights, V)
+            indices = np.arange(start, start + block)[None]
+            weights = np.where(indices < counts, 1.0 / counts, 0.0)
+            part = self.compute_gradients(X, ranks, np.minimum(indices, counts - 1), weights, V)
             total = part if total is None else np.add(total, part, out=total)
         assert total is not None
         return total
@@ -250,16 +252,16 @@ class Pairs:
         self,
         X: FloatArray,
         ranks: IndexArray,
-        places: Iterable[IndexArray] | None = None,
+        indices: Iterable[IndexArray] | None = None,
         kept: IndexArray | None = None,
     ) -> FloatArray:
         """Return the values (k, batch) on whole shards, or as in :meth:`compute_gradients`."""
         kept = ranks if kept is None else kept
-        if places is None:
-            places = map(np.arange, self._counts[ranks])
+        if indices is None:
+            indices = map(np.arange, self._counts[ranks])
         values = []
-        for points, rank, own in zip(X, ranks, places, strict=True):
-            samples = gather_samples(*self._locate(X, kept, self._first[rank] + own))
+        for points, rank, rank_indices in zip(X, ranks, indices, strict=True):
+            samples = gather_samples(*self._locate(X, kept, self._first[rank] + rank_indices))
             values.append([self._evaluate(x, samples)[0] for x in points])
         return np.array(values)
 
@@ -329,9 +331,9 @@ class Pairs:
         """Return training inputs of a rank or of all, to compute running statistics from."""
         pool = self._order if rank is None else self._list_shard(rank)
         if rank is not None and self._reader is not None and len(pool) < FEWEST_TYPICAL:
-            own = self._read_shards[rank]
-            if len(own) > len(pool):
-                drawn = np.random.default_rng(0).permutation(own)[: 4 * FEWEST_TYPICAL]
+            shard = self._read_shards[rank]
+            if len(shard) > len(pool):
+                drawn = np.random.default_rng(0).permutation(shard)[: 4 * FEWEST_TYPICAL]
                 return self._reader.read(drawn, 0)[0]
         chosen = np.random.default_rng(0).permutation(pool)[:TYPICAL]
         chosen = np.resize(chosen, max(2, len(chosen)))  # a variance needs two samples
@@ -353,12 +355,12 @@ class Pairs:
         objective, accuracy = self._evaluate(x, samples)
         fraction = self._find_fraction(self._targets, shard)
         if self._test is not None:
-            own = slice(rank, None, self._size)
+            local_slice = slice(rank, None, self._size)
             if isinstance(self._test, tuple):
-                fraction = self._find_fraction(self._test[1], own)
+                fraction = self._find_fraction(self._test[1], local_slice)
             else:
-                fraction = len(range(len(self._test))[own]) / len(self._test)
-            accuracy = self._evaluate_test(x, own) if fraction else 0.0
+                fraction = len(range(len(self._test))[local_slice]) / len(self._test)
+            accuracy = self._evaluate_test(x, local_slice) if fraction else 0.0
         elif choose_statistics():
             accuracy = self._classify(x, samples, slice(None))
         if math.isnan(accuracy):

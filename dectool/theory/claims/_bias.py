@@ -141,15 +141,15 @@ def bias_is_proportional_to_step_and_inverse_gap(
         pull = rates * gain[0]
         expected = pull / (gaps[0] + pull)
         over_graphs = lr * gain / (gaps + lr * gain)
-        for what, found, predicted in (
+        for what, measured, predicted in (
             ("step sizes", by_rate, expected),
             ("topologies", by_gap, over_graphs),
         ):
-            worst = int(np.argmax(np.abs(found / predicted - 1.0)))
+            worst = int(np.argmax(np.abs(measured / predicted - 1.0)))
             checks.append(
                 Check.equal(
-                    f"{name}: bias (worst of {len(found)} {what})",
-                    float(found[worst]),
+                    f"{name}: bias (worst of {len(measured)} {what})",
+                    float(measured[worst]),
                     float(predicted[worst]),
                     tolerance=1e-8,
                 )
@@ -216,7 +216,7 @@ def bias_is_proportional_to_heterogeneity(
         one = _rescale(graph.size, 1.0)
         unit = _bias_of(one, formula(check_positive("lr", lr), blocks(one, graph)))
         size = float(np.linalg.norm(one.optimum) * np.sqrt(graph.size))
-        found = [
+        biases = [
             _run(algorithms.get(name, lr=lr), _rescale(graph.size, s), graph, steps).last[
                 "distance"
             ]
@@ -230,9 +230,9 @@ def bias_is_proportional_to_heterogeneity(
                 1e-8,
                 scale=max(s * unit, 1e-6 * size),
             )
-            for s, bias in zip(factors, found, strict=True)
+            for s, bias in zip(factors, biases, strict=True)
         ]
-        curves.append(Curve(name, np.array(factors), np.array(found), np.array(factors) * unit))
+        curves.append(Curve(name, np.array(factors), np.array(biases), np.array(factors) * unit))
     most = max(factors)
     hardest = _rescale(graph.size, most)
     reach = float(np.linalg.norm(hardest.optimum) * np.sqrt(graph.size))

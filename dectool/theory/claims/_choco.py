@@ -146,11 +146,11 @@ def choco_gossip_slows_down_with_the_contraction(
     if not np.allclose(kept / _NUMBERS, omegas, rtol=0.0, atol=1e-12):
         raise ArgumentError(f"contractions={contractions} must be multiples of 1/{_NUMBERS}")
     W = graph.to_dense()
-    found = [_best(W, omega) for omega in omegas]
-    rates = np.array([-math.log(factor) for factor, _ in found])
+    optima = [_best(W, omega) for omega in omegas]
+    rates = np.array([-math.log(factor) for factor, _ in optima])
     exponent = float(np.polyfit(np.log(omegas), np.log(rates), 1)[0])
     middle = len(omegas) // 2
-    omega, gamma = float(omegas[middle]), found[middle][1]
+    omega, gamma = float(omegas[middle]), optima[middle][1]
     start = np.random.default_rng(seed).normal(size=(graph.size, _NUMBERS))
     choco = CHOCOGossip(gamma=gamma, compressor=RandomK(int(kept[middle])))
     measured = _measure_errors(choco, graph, start, steps, seed)
@@ -252,11 +252,11 @@ def _expected_errors(W: Floats, omega: float, gamma: float, start: Floats, steps
     n, after = len(W), _moments(W, omega, gamma)
     S = np.zeros((2 * n, 2 * n))
     S[:n, :n] = start @ start.T
-    found = []
+    errors = []
     for _ in range(steps + 1):
-        found.append(_error(S, omega))
+        errors.append(_error(S, omega))
         S = after(S)
-    return np.array(found)
+    return np.array(errors)
 
 
 def _best(W: Floats, omega: float) -> tuple[float, float]:
@@ -278,7 +278,7 @@ def _best(W: Floats, omega: float) -> tuple[float, float]:
         values = sparse_linalg.eigs(operator, k=1, v0=start, tol=1e-8, return_eigenvectors=False)
         return float(np.abs(values[0]))
 
-    found = scipy.optimize.minimize_scalar(
+    solution = scipy.optimize.minimize_scalar(
         factor, bounds=(0.01 * omega, 1.0), method="bounded", options={"xatol": 1e-3}
     )
-    return float(found.fun), float(found.x)
+    return float(solution.fun), float(solution.x)

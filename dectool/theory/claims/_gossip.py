@@ -240,14 +240,14 @@ def acceleration_takes_the_root_of_rounds(
     slowest = Averaging(vectors[:, np.argmax(np.abs(values)), None])
     q = rho / (1.0 + math.sqrt(1.0 - rho**2))
     # The small excess keeps rounding from adding a round where the error is exactly eps.
-    reached = min(1.0, eps * (1.0 + 1e-9))
-    plain = math.ceil(math.log(1.0 / reached) / math.log(1.0 / rho))
-    fast = math.ceil(math.acosh(1.0 / reached) / math.acosh(1.0 / rho))
+    tolerance = min(1.0, eps * (1.0 + 1e-9))
+    plain = math.ceil(math.log(1.0 / tolerance) / math.log(1.0 / rho))
+    fast = math.ceil(math.acosh(1.0 / tolerance) / math.acosh(1.0 / rho))
     counts, curves = [], []
     for algorithm, rounds in ((Gossip(), plain), (ChebyshevGossip(), fast)):
         history = solve(algorithm, slowest, topology=graph, steps=rounds + 3, progress=False)
         error = history["consensus_error"] / history["consensus_error"][0]
-        counts.append(float(np.flatnonzero(error <= reached).min(initial=rounds + 4)))
+        counts.append(float(np.flatnonzero(error <= tolerance).min(initial=rounds + 4)))
         curves.append(Curve(algorithm.name, np.arange(rounds + 4.0), error))
     return Evidence(
         f"on {graph.name}, rho = {rho:.6g}, Chebyshev gossip takes about the root of the rounds "

@@ -49,12 +49,12 @@ def rank_curve(label: str, samples: Floats, predicted: Floats) -> Curve:
 
 def run_gossip(schedule: Schedule, x0: Floats, steps: int, runs: int) -> Floats:
     """Run gossip on consecutive segments of a schedule; return shape (runs, steps + 1, n)."""
-    found = np.empty((runs, steps + 1, len(x0)))
+    iterates = np.empty((runs, steps + 1, len(x0)))
     for run in range(runs):
-        found[run, 0] = x0
+        iterates[run, 0] = x0
         for k in range(steps):
-            found[run, k + 1] = schedule.at(run * steps + k).W @ found[run, k]
-    return found
+            iterates[run, k + 1] = schedule.at(run * steps + k).W @ iterates[run, k]
+    return iterates
 
 
 def squares(x: Floats) -> Floats:

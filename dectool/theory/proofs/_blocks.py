@@ -168,24 +168,24 @@ def _restrict(phase: Phase, U: Floats) -> BlockStep:
     step = phase.step
     fields = len(step.fields)
     count = (fields + len(phase.oracles)) * U.shape[1]
-    own = np.eye(count).reshape(-1, U.shape[1], count)
-    inputs, outputs = np.zeros((2, *own[fields:].shape))
+    basis = np.eye(count).reshape(-1, U.shape[1], count)
+    inputs, outputs = np.zeros((2, *basis[fields:].shape))
     ends = []
     for case in phase.cases:
-        signals = np.zeros((len(step.x), *own.shape[1:]))
-        signals[:fields] = own[:fields]
+        signals = np.zeros((len(step.x), *basis.shape[1:]))
+        signals[:fields] = basis[:fields]
         for call in range(len(step.mixings)):
-            place = fields + call
+            index = fields + call
             position = case.oracles.get(call)
-            w = 0.0 if position is None else own[fields + position]
+            w = 0.0 if position is None else basis[fields + position]
             if call in case.matrices:
                 given = _combine(step.inputs[call], signals)
-                signals[place] = U.T @ case.matrices[call] @ U @ given + w
+                signals[index] = U.T @ case.matrices[call] @ U @ given + w
             elif position is not None:
                 # The call's signal is its output, or its input for grad.prox and grad.conjugate.
                 row = step.outputs[call] - phase.oracles[position].gain * step.inputs[call]
                 others = _combine(row, signals)
-                signals[place] = (w - others) / row[place]
+                signals[index] = (w - others) / row[index]
                 inputs[position] = _combine(step.inputs[call], signals)
                 outputs[position] = _combine(step.outputs[call], signals)
         ends.append(_combine(np.vstack([step.next, step.x]), signals))

@@ -29,18 +29,18 @@ class ConeProgram:
         positive = []
         self._count = 1
         for key, unknown in unknowns.items():
-            places = self._count + _number_entries(unknown)
-            self._places[key] = places
-            self._count = int(places.max()) + 1
+            indices = self._count + _number_entries(unknown)
+            self._places[key] = indices
+            self._count = int(indices.max()) + 1
             if unknown.kind == "positive":
-                positive += list(np.diag(places) if places.ndim == 2 else places)
+                positive += list(np.diag(indices) if indices.ndim == 2 else indices)
         self._margin = self._select([0])
         self._size = self._select(positive) / len(positive)
         alike = group_by(map(self._expand, inequalities), lambda cone: cone[1].shape[1:])
         self._cones = [[*map(np.concatenate, zip(*cones, strict=True))] for cones in alike.values()]
 
-    def _select(self, places: Any) -> Floats:
-        return np.bincount(places, minlength=self._count).astype(np.float64)
+    def _select(self, indices: Any) -> Floats:
+        return np.bincount(indices, minlength=self._count).astype(np.float64)
 
     def _expand(self, inequality: Inequality) -> tuple[Any, Floats]:
         """Return the unknowns (k, v) of its cones, and their matrices (k, 2, v, s, s) for 1, r²."""
@@ -51,10 +51,10 @@ class ConeProgram:
         parts = np.zeros((2, len(used), *[size] * len(entry)))
         parts[0, 0] = 1.0 if inequality.diagonal else np.eye(size)
         for left, key, right, discounted in inequality.products:
-            places = np.searchsorted(used, self._places[key])
-            axes = "ab"[: places.ndim]
+            indices = np.searchsorted(used, self._places[key])
+            axes = "ab"[: indices.ndim]
             outer = np.einsum(f"ai,{axes[-1]}{entry[-1]}->{axes}{entry}", left, right)
-            rows = np.broadcast_to(places, outer.shape[: places.ndim])
+            rows = np.broadcast_to(indices, outer.shape[: indices.ndim])
             for row, matrices in zip(rows, outer, strict=True):
                 parts[int(discounted), row] += matrices
         if inequality.diagonal:
@@ -79,12 +79,12 @@ class ConeProgram:
     ) -> dict[Key, Floats] | None:
         """Maximize an objective while the first row is 1 and any other 0."""
         cones = []
-        for places, A in self._cones:
+        for indices, A in self._cones:
             discounted = rate**2 * A[:, 1]
             coefficients = A[:, 0] + discounted
-            cones.append(Cones(places, coefficients))
+            cones.append(Cones(indices, coefficients))
         vector, self.gap = maximize(objective, cones, np.array(rows), np.eye(len(rows))[0], **ends)
-        values = {key: vector[places] for key, places in self._places.items()}
+        values = {key: vector[indices] for key, indices in self._places.items()}
         return values if np.isfinite(vector).all() else None
 
 

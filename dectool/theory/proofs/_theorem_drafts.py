@@ -90,11 +90,11 @@ def _convert_window(certificate: Certificate, text: Transcript, t: int) -> Data:
         gradients += [calls[call] for call in period[phase].gradient_calls]
     averages = []
     for k, channel in enumerate(window.bands[0].channels):
-        places = channel.received.argmax(axis=1)
+        indices = channel.received.argmax(axis=1)
         # With the type of an array, mypy takes minutes for the quotients below.
-        own_units = units[places]
-        scale: Any = np.outer(own_units, own_units)
-        average: Data = defaultdict(list, calls=[names[place] for place in places])
+        received_units = units[indices]
+        scale: Any = np.outer(received_units, received_units)
+        average: Data = defaultdict(list, calls=[names[index] for index in indices])
         for band, R, S in zip(window.bands, unknowns.R, unknowns.S, strict=True):
             radius = (band.channels[k].mixing.high - band.channels[k].mixing.low) / 2
             average["R"].append((R[k] + R[k].T) / (2 * scale * radius**2))

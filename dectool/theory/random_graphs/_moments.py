@@ -97,8 +97,8 @@ class RandomMap:
         entries = self.stack.tocoo()
         graph, row = np.divmod(entries.row, height)
         values = np.sqrt(p)[graph] * entries.data
-        places = row, graph * width + entries.col
-        wide = sparse.csr_array((values, places), shape=(height, self.count * width))
+        coordinates = row, graph * width + entries.col
+        wide = sparse.csr_array((values, coordinates), shape=(height, self.count * width))
         return np.asarray((wide @ wide.T).toarray())
 
     def build_kronecker(self, p: Floats) -> Floats:
@@ -184,20 +184,20 @@ class RandomMap:
         factors = []
         stored = 0
         for rank in np.unique(self.ranks[row]):
-            own = np.flatnonzero(self.ranks[row] == rank)
+            entries_of_rank = np.flatnonzero(self.ranks[row] == rank)
             # Entries differ in their units, so each is accurate relative to its own size.
-            scaled = values[own].T / np.linalg.norm(values[own], axis=1)
+            scaled = values[entries_of_rank].T / np.linalg.norm(values[entries_of_rank], axis=1)
             Q, R, _ = scipy.linalg.qr(scaled, mode="economic", pivoting=True)
             c = Q[:, np.abs(np.diag(R)) > 1e-12]
-            rows, i = np.unique(row[own], return_inverse=True)
-            columns, j = np.unique(column[own], return_inverse=True)
-            stored += c.shape[1] * (varying - own[0])
-            budget -= _CALL + _SPARSE * c.shape[1] * (varying - own[0]) * len(rows)
+            rows, i = np.unique(row[entries_of_rank], return_inverse=True)
+            columns, j = np.unique(column[entries_of_rank], return_inverse=True)
+            stored += c.shape[1] * (varying - entries_of_rank[0])
+            budget -= _CALL + _SPARSE * c.shape[1] * (varying - entries_of_rank[0]) * len(rows)
             if budget < 0 or stored > _MOST_VALUES:
                 return None
             F = np.zeros((len(columns), c.shape[1], len(rows)))
-            F[j, :, i] = values[own] @ c
-            factors.append((int(own[0]), rows, columns, c, F.reshape(len(columns), -1)))
+            F[j, :, i] = values[entries_of_rank] @ c
+            factors.append((int(entries_of_rank[0]), rows, columns, c, F.reshape(len(columns), -1)))
         return factors
 
     def _sum_by_rank(self, p: Floats) -> Operator:
@@ -213,8 +213,8 @@ class RandomMap:
             is_between = ranks != ranks[0]
             means[is_between] *= 2.0
             across = np.add.outer(span * column[first:], np.arange(span)).ravel()
-            places = np.repeat(row[first:], span), across
-            partner = sparse.csr_array((means.ravel(), places), shape=(height, width * span))
+            coordinates = np.repeat(row[first:], span), across
+            partner = sparse.csr_array((means.ravel(), coordinates), shape=(height, width * span))
             terms.append((rows, columns, F, partner))
 
         def apply(S: Floats) -> Floats:

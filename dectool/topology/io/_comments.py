@@ -35,7 +35,7 @@ class _Sign(NamedTuple):
 def drop_comment_lines(lines: Sequence[str]) -> list[str]:
     """Return the lines, with empty ones in place of those that are only a comment."""
     kept = ["" if _is_comment_line(line) else line for line in lines]
-    first = next((place for place, line in enumerate(kept) if line.strip()), 0)
+    first = next((index for index, line in enumerate(kept) if line.strip()), 0)
     # In "#,from,to", the sign is the header of the row numbers.
     header = re.fullmatch(r"#(([,;])\w.*)", lines[first - 1]) if first else None
     if header and header[1].count(header[2]) == kept[first].count(header[2]) > 1:
@@ -54,17 +54,17 @@ def strip_remarks(name: str, lines: Sequence[str], delimiter: str) -> list[str]:
     Raises:
         DataError: A "#" may begin a remark, or belong to a name.
     """
-    marked = [place for place, line in enumerate(lines) if "#" in line and _SIGN.search(line)]
+    marked = [index for index, line in enumerate(lines) if "#" in line and _SIGN.search(line)]
     stripped = [*lines]
     if marked:
         remarks = _Remarks(name, lines, delimiter)
-        for place in marked:
-            stripped[place] = remarks.strip(place)
+        for index in marked:
+            stripped[index] = remarks.strip(index)
     return stripped
 
 
 def check_comment_lines(
-    name: str, lines: Sequence[str], found: Sequence[Record], delimiter: str
+    name: str, lines: Sequence[str], rows: Sequence[Record], delimiter: str
 ) -> None:
     """Raise if a line that was taken for a comment may be an edge of a node such as "#python"."""
     suspects = [
@@ -72,18 +72,18 @@ def check_comment_lines(
         for line, text in enumerate(lines, start=1)
         if _HASHTAG.match(text.lstrip()) and _is_comment_line(text)
     ]
-    nodes = {cell for _, cells in found for cell in cells} if suspects else set()
-    has_names = bool(suspects) and any(number(cells[0]) is None for _, cells in found[1:])
+    nodes = {cell for _, cells in rows for cell in cells} if suspects else set()
+    has_names = bool(suspects) and any(number(cells[0]) is None for _, cells in rows[1:])
     for line, text in suspects:
         cells = _split(_REMARK.sub("", text), delimiter)
         tags = [cell for cell in cells[:2] if _HASHTAG.match(cell)]
-        is_below = not found or line > found[0][0]
+        is_below = not rows or line > rows[0][0]
         if len(cells) < 2:
             continue
         # The source of a disabled edge is a node, and between spaces any two words are cells.
         is_new = cells[0][1:] not in nodes and number(cells[0][1:]) is None
         has_target = cells[1] in nodes or (has_names and delimiter != " ")
-        is_edge = is_new and has_target and len(cells) == len(found[-1][1])
+        is_edge = is_new and has_target and len(cells) == len(rows[-1][1])
         if nodes.intersection(tags) or (is_below and (is_edge or len(tags) == 2)):
             raise DataError(
                 f"{name}, line {line}: the '#' of {cells[0]!r} may begin a comment, or belong to "
@@ -114,10 +114,10 @@ class _Remarks:
         self._name = name
         self._lines = lines
         self._delimiter = delimiter
-        self._first = next(place for place, line in enumerate(lines) if line.strip())
+        self._first = next(index for index, line in enumerate(lines) if line.strip())
         rows = [_split(simplify(line), delimiter) for line in lines if line.strip()]
         self._width = Counter(map(len, rows)).most_common(1)[0][0]
-        self._signs = [self._list_signs(place) for place in range(len(lines))]
+        self._signs = [self._list_signs(index) for index in range(len(lines))]
         self._names: set[str] = set()  # the cells that no reading of a "#" changes
         for line, signs in zip(lines, self._signs, strict=True):
             cells = _split(line[: signs[0].position] if signs else line, delimiter)
@@ -126,16 +126,16 @@ class _Remarks:
         doubtful = {sign[1:] for signs in self._signs for sign in signs if sign.whole}
         self._variants = Counter(bare for bare, _ in doubtful)
 
-    def strip(self, place: int) -> str:
+    def strip(self, index: int) -> str:
         """Return a line up to its remark."""
-        line = self._lines[place]
-        ends = (sign.position for sign in self._signs[place] if self._is_remark(sign, place))
+        line = self._lines[index]
+        ends = (sign.position for sign in self._signs[index] if self._is_remark(sign, index))
         end = next(ends, None)
         return line if end is None else line[: end - 1]
 
-    def _list_signs(self, place: int) -> list[_Sign]:
+    def _list_signs(self, index: int) -> list[_Sign]:
         """Return the signs that a line does not need as text; a sure remark has no names."""
-        line = self._lines[place]
+        line = self._lines[index]
         masked = _mask(line) if "#" in line else ""
         signs: list[_Sign] = []
         for match in _SIGN.finditer(masked):
@@ -145,7 +145,7 @@ class _Remarks:
             bare = line[start : match.start()].strip()
             cells = _split(before, self._delimiter)
             is_text = _SUFFIX.fullmatch(after) and not before.endswith(("  ", "} "))
-            is_count = before.strip().isdecimal() and place <= self._first + 1
+            is_count = before.strip().isdecimal() and index <= self._first + 1
             is_number = number(bare) is not None or number(bare, ",") is not None
             if is_text and not is_count and sum(map(bool, cells)) + bool(signs) < 2:
                 continue  # an edge has two nodes
@@ -155,7 +155,7 @@ class _Remarks:
                 signs.append(_Sign(match.start(), bare, f"{bare} {after}"))
         return signs
 
-    def _is_remark(self, sign: _Sign, place: int) -> bool:
+    def _is_remark(self, sign: _Sign, index: int) -> bool:
         if not sign.whole or sign.whole in self._names:
             return not sign.whole
         suffix = sign.whole.removeprefix(f"{sign.bare} #")
@@ -164,7 +164,7 @@ class _Remarks:
             return False
         if suffix.isdigit() if is_node else self._variants[sign.bare] > 1:
             raise DataError(
-                f"{self._name}, line {place + 1}: the '#' in {sign.whole!r} may belong to the "
+                f"{self._name}, line {index + 1}: the '#' in {sign.whole!r} may belong to the "
                 f"name, or begin a comment; {_FIX}"
             )
         return True

@@ -35,7 +35,7 @@ LISTED = 3
 
 
 class EdgeTable(NamedTuple):
-    """The records of the edges, their number of cells, and the places of the columns."""
+    """The records of the edges, their number of cells, and the indices of the columns."""
 
     lines: list[Record]
     width: int
@@ -73,18 +73,18 @@ def ask_for_columns(name: str, what: str) -> DataError:
     )
 
 
-def find_columns(name: str, found: list[Record], decimal: str) -> EdgeTable:
+def find_columns(name: str, table_rows: list[Record], decimal: str) -> EdgeTable:
     """Find the header and the columns of an edge list.
 
     Raises:
         DataError: They are unclear, the header is repeated, or no edge follows it.
     """
-    width = Counter(len(cells) for _, cells in found[1:] or found).most_common(1)[0][0]
-    header = _find_header(found, width, decimal)
-    lines = found[1:] if header else found
+    width = Counter(len(cells) for _, cells in table_rows[1:] or table_rows).most_common(1)[0][0]
+    header = _find_header(table_rows, width, decimal)
+    lines = table_rows[1:] if header else table_rows
     if not lines:
         raise DataError(f"{name} contains only a header; it must contain edges")
-    check_repetition(name, found[0][1] if header else (), lines)
+    check_repetition(name, table_rows[0][1] if header else (), lines)
     rows = [cells for _, cells in lines if len(cells) == width]
     is_short = len(header) == width - 1 > 1
     if is_short:
@@ -96,7 +96,7 @@ def find_columns(name: str, found: list[Record], decimal: str) -> EdgeTable:
     elif len(header) > LISTED:
         while start < len(header) - 2 and _INDEX.fullmatch(header[start]):
             start += 1
-    columns = _place_columns(name, header, start, width, len(found))
+    columns = _locate_columns(name, header, start, width, len(table_rows))
     return EdgeTable(lines, width, bool(header), *columns)
 
 
@@ -104,13 +104,13 @@ def _normalize(name: str) -> str:
     return name.lower().replace(" ", "_")
 
 
-def _find_header(found: Sequence[Record], width: int, decimal: str) -> list[str]:
+def _find_header(rows: Sequence[Record], width: int, decimal: str) -> list[str]:
     """Return the names of the columns, if the first line has them."""
-    given = found[0][1]
+    given = rows[0][1]
     first = [*map(_normalize, given)]
     if names_nodes(first):
         return first
-    rest = [cells for _, cells in found[1:] if len(cells) == width and cells[1:] != given[1:]]
+    rest = [cells for _, cells in rows[1:] if len(cells) == width and cells[1:] != given[1:]]
     if not rest:
         return []
     nodes = (_normalize(cell) for cells in rest for cell in cells[:2])
@@ -120,7 +120,7 @@ def _find_header(found: Sequence[Record], width: int, decimal: str) -> list[str]
     names = [title for title in first if not _INDEX.fullmatch(title)]
     is_indexed = width > 2 and len(first) == width and _INDEX.fullmatch(first[0])
     if names[:1] == ["0"] and len(names) > 1 and counts(names):  # the default names of pandas
-        leading = [cells[0] for _, cells in found[1:]]
+        leading = [cells[0] for _, cells in rows[1:]]
         is_short = len(first) == width - 1 and leading[0] == "0" and counts(leading)
         return first if is_indexed or is_short else []
     if any(number(cell, decimal) is not None for cell in first):
@@ -160,18 +160,18 @@ def _has_index(
     raise ask_for_columns(name, "the first column may be a row index, or the sources of the edges")
 
 
-def _place_columns(
+def _locate_columns(
     name: str, header: Sequence[str], start: int, width: int, lines: int
 ) -> tuple[int, int, int | None, int | None]:
     """Return the column indices of both nodes, of the weight, and of the word "directed"."""
-    places = {title: place for place, title in enumerate(header)}
+    places = {title: find_index for find_index, title in enumerate(header)}
 
-    def place(known: Iterable[str]) -> int | None:
+    def find_index(known: Iterable[str]) -> int | None:
         return next((places[title] for title in places if title in known), None)
 
-    first, second = place(_SOURCES), place(_TARGETS)
+    first, second = find_index(_SOURCES), find_index(_TARGETS)
     if first is not None and second is not None:
-        return first, second, place(_WEIGHTS), place(["type"])
+        return first, second, find_index(_WEIGHTS), find_index(["type"])
     if width == 2 and places.keys() & _WEIGHTS and (first is None) != (second is None):
         raise DataError(
             f"{name} has the columns {' and '.join(places)}, so edges lack one of their "

@@ -92,23 +92,23 @@ def load(
     """
     path = expand_home(path)
     directed = None if directed is None else bool(directed)
-    found, title = _read(os.fspath(path), key, encoding)
+    loaded, title = _read(os.fspath(path), key, encoding)
     name = note_file_title(title) if name is None else name
     options: dict[str, Any] = {"name": name, "require_connected": require_connected}
-    if isinstance(found, Listed):
-        if found.may_have_header and require_connected:
-            u, v, _, line = found.links[0]
+    if isinstance(loaded, Listed):
+        if loaded.may_have_header and require_connected:
+            u, v, _, line = loaded.links[0]
             raise TopologyError(
                 f"{name} is not connected: {u!r} and {v!r} occur only in line {line}, which may "
                 "be a header. If it is, name these columns source and target; if it is an edge, "
                 "add a header with those names above it"
             )
-        _warn_of_similar_nodes(found)
-        graph = orient_links(found, directed, name, given=weights == GIVEN)
-        if directed and not found.directed and require_connected:
+        _warn_of_similar_nodes(loaded)
+        graph = orient_links(loaded, directed, name, given=weights == GIVEN)
+        if directed and not loaded.directed and require_connected:
             _check_strongly_connected(graph, name)
         return _load_graph(graph, weights, options)
-    matrix = as_csr(found.values)
+    matrix = as_csr(loaded.values)
     plain = bool((matrix.data == 1).all())
     given = weights == GIVEN or (weights is None and not plain and is_stochastic(matrix))
     if weights is None and not plain and not given:
@@ -117,13 +117,13 @@ def load(
             f"whose rows or columns sum to 1; weights={DEFAULT!r} treats nonzero entries as "
             "edges, weights='given' reports what is wrong with W"
         )
-    found = Named(orient_matrix(matrix, directed, name, given=given), found.names)
+    loaded = Named(orient_matrix(matrix, directed, name, given=given), loaded.names)
     if given:
-        return from_matrix(found, **options)
+        return from_matrix(loaded, **options)
     if weights is None:
-        edges = read_adjacency(found)[0]
-        _check_both_ways(edges, found.names or range(edges.size), name)
-    return from_graph(found, weights=DEFAULT if weights is None else weights, **options)
+        edges = read_adjacency(loaded)[0]
+        _check_both_ways(edges, loaded.names or range(edges.size), name)
+    return from_graph(loaded, weights=DEFAULT if weights is None else weights, **options)
 
 
 def _read(path: str, key: str | None, encoding: str | None) -> tuple[Listed | Named, str]:

@@ -71,40 +71,40 @@ def read_text(name: str, text: str) -> Listed | Named:
         return _parse_networkx(name, lines)
     if above.delimiter:
         lines[: above.lines] = [""] * above.lines
-    found = [
+    rows = [
         (line, [unicodedata.normalize("NFC", cell.strip()) for cell in cells])
         for line, cells in records((f"{line}\n" for line in lines), delimiter, name)
     ]
-    check_comment_lines(name, given, found, delimiter)
-    if not found:
+    check_comment_lines(name, given, rows, delimiter)
+    if not rows:
         raise DataError(f"{name} is empty; it must contain edges, or a matrix")
-    found = found[_count_titles(found) :]
-    counted = split_counts(name, found)
-    found = counted.records
-    mark = marks(cell for _, cells in found for cell in cells)
+    rows = rows[_count_titles(rows) :]
+    counted = split_counts(name, rows)
+    rows = counted.records
+    mark = marks(cell for _, cells in rows for cell in cells)
     decimal = "," if mark.comma is not None and mark.point is None else "."
-    if not names_edges(found[0][1]):
-        if (matrix := _parse_matrix(found, decimal)) is not None:
-            _check_not_indexed(name, found, matrix.values)
+    if not names_edges(rows[0][1]):
+        if (matrix := _parse_matrix(rows, decimal)) is not None:
+            _check_not_indexed(name, rows, matrix.values)
             return matrix
-        _check_entries(name, found, decimal)
+        _check_entries(name, rows, decimal)
     return _parse_edges(name, counted, decimal)
 
 
-def _count_titles(found: Sequence[Record]) -> int:
+def _count_titles(rows: Sequence[Record]) -> int:
     """Return the number of records above the header, or else above the data."""
-    for place, (_, cells) in enumerate(found[:_ABOVE]):
+    for index, (_, cells) in enumerate(rows[:_ABOVE]):
         if names_nodes(cells):
-            return place
-    for place, (_, cells) in enumerate(found[:_ABOVE]):
+            return index
+    for index, (_, cells) in enumerate(rows[:_ABOVE]):
         if sum(map(bool, cells)) != 1 or number(max(cells)) is not None:
-            return place
+            return index
     return 0
 
 
 def _parse_networkx(name: str, lines: Sequence[str]) -> Listed:
     """Parse the output of networkx.write_edgelist: "1 2 {'weight': 0.5}". Nodes stay strings."""
-    found, weights = [], {}
+    rows, weights = [], {}
     for line, text in enumerate(lines, start=1):
         ends, brace, attributes = text.strip().partition("{")
         cells = ends.rstrip()[:-1].split(",") if ends.rstrip().endswith(",") else ends.split()
@@ -114,11 +114,11 @@ def _parse_networkx(name: str, lines: Sequence[str]) -> Listed:
                 "write two nodes and their attributes, as in 1 2 {'weight': 0.5}"
             )
         if cells:
-            found.append((line, [cell.strip() for cell in cells]))
+            rows.append((line, [cell.strip() for cell in cells]))
         if weight := _ATTRIBUTE.search(attributes):
             weights[line] = number(weight[1])
-    is_edge = "{" in lines[found[0][0] - 1]  # counts have no attributes
-    counted = Counted(found) if is_edge else split_counts(name, found)
+    is_edge = "{" in lines[rows[0][0] - 1]  # counts have no attributes
+    counted = Counted(rows) if is_edge else split_counts(name, rows)
     for line, cells in counted.records:
         if len(cells) != 2:
             raise DataError(f"{name}, line {line}: {len(cells)} values; it must contain two nodes")
@@ -127,9 +127,9 @@ def _parse_networkx(name: str, lines: Sequence[str]) -> Listed:
     return Listed({node: {} for node in nodes}, links)
 
 
-def _parse_matrix(found: Sequence[Record], decimal: str) -> Named | None:
+def _parse_matrix(rows: Sequence[Record], decimal: str) -> Named | None:
     """Return the matrix of a table, if it is one: as many rows of numbers as columns."""
-    table = [cells for _, cells in found]
+    table = [cells for _, cells in rows]
     if len(table) > 1 and len(table[0]) == len(table[1]) - 1 == len(table) - 1:
         table[0] = ["", *table[0]]  # R omits the header of the row names
     width = len(table[0])
@@ -145,13 +145,13 @@ def _parse_matrix(found: Sequence[Record], decimal: str) -> Named | None:
             if matrix is not None:
                 return matrix
     if width > 2 and not any(cells[-1] for cells in table):  # a delimiter ends each line
-        return _parse_matrix([(line, cells[:-1]) for line, cells in found], decimal)
+        return _parse_matrix([(line, cells[:-1]) for line, cells in rows], decimal)
     return None
 
 
-def _check_not_indexed(name: str, found: Sequence[Record], values: Any) -> None:
+def _check_not_indexed(name: str, rows: Sequence[Record], values: Any) -> None:
     """Raise if a matrix of three nodes may as well be three weighted edges with a row index."""
-    if values.shape != (LISTED, LISTED) or [cells[0] for _, cells in found[1:]] != [*"012"]:
+    if values.shape != (LISTED, LISTED) or [cells[0] for _, cells in rows[1:]] != [*"012"]:
         return
     is_binary = np.isin(values, (0, 1)).all()
     is_usual = is_binary or (values == values.T).all() or is_stochastic(as_csr(values))
@@ -160,14 +160,14 @@ def _check_not_indexed(name: str, found: Sequence[Record], values: Any) -> None:
         raise ask_for_columns(name, "the table may be a matrix, or edges with a row index")
 
 
-def _check_entries(name: str, found: Sequence[Record], decimal: str) -> None:
+def _check_entries(name: str, rows: Sequence[Record], decimal: str) -> None:
     """Reject a square table with a few non-numeric cells; the error names the first."""
-    width = len(found[0][1])
-    if width <= LISTED or len(found) != width:
+    width = len(rows[0][1])
+    if width <= LISTED or len(rows) != width:
         return
-    first = found[0][1]
+    first = rows[0][1]
     named = int(not first[0] or sum(number(cell, decimal) is None for cell in first) > 1)
-    cells = [(line, cell) for line, row in found[named:] for cell in row[named:]]
+    cells = [(line, cell) for line, row in rows[named:] for cell in row[named:]]
     bad = [(line, cell) for line, cell in cells if _parse_entry(cell, decimal) is None]
     if 0 < 2 * len(bad) < len(cells):
         line, cell = bad[0]
@@ -197,8 +197,8 @@ def _parse_square(
             return None
         if header != names and counted != (of_columns if header else of_rows):
             return None
-    places, labels = match_columns(of_rows, of_columns)
-    return Named(values[:, list(places)], labels)
+    indices, labels = match_columns(of_rows, of_columns)
+    return Named(values[:, list(indices)], labels)
 
 
 def _parse_entry(cell: str, decimal: str) -> float | None:
@@ -230,7 +230,7 @@ def _parse_edges(name: str, counted: Counted, decimal: str) -> Listed:
                 "must contain two nodes, and a weight if the others do, or be a row of a square "
                 "matrix. Adjacency lists are not supported"
             )
-    nodes = _parse_labels([cells[place] for _, cells in lines for place in (first, second)])
+    nodes = _parse_labels([cells[index] for _, cells in lines for index in (first, second)])
     # Among numeric nodes, "n/a" is a missing value; among named ones it may be a name.
     numbered = isinstance(nodes[0], str) and 2 * sum(_to_int(n) is not None for n in nodes) > len(
         nodes

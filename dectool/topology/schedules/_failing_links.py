@@ -135,10 +135,10 @@ class _FailingLinks:
         """For each weight of an edge: the rank that keeps it, the other, its value and its link."""
         W = (self.base.W if self._keeps_rows else self.base.W.T).tocoo()
         is_edge = W.row != W.col
-        own = W.row[is_edge].astype(np.int64)
+        receiver = W.row[is_edge].astype(np.int64)
         other = W.col[is_edge].astype(np.int64)
-        pairs = np.minimum(own, other) * self.base.size + np.maximum(own, other)
-        return own, other, W.data[is_edge], np.unique(pairs, return_inverse=True)[1]
+        pairs = np.minimum(receiver, other) * self.base.size + np.maximum(receiver, other)
+        return receiver, other, W.data[is_edge], np.unique(pairs, return_inverse=True)[1]
 
     @cached_property
     def _count(self) -> int:
@@ -147,11 +147,11 @@ class _FailingLinks:
     @cached_property
     def _factors(self) -> tuple[Any, Any]:
         """U and V, with two entries in each link's column, such that its failure adds u vᵀ to W."""
-        own, other, weights, link = self._entries
+        receiver, other, weights, link = self._entries
         ends = np.empty((self._count, 2), np.int64)
-        ends[link] = np.sort([own, other], axis=0).T
+        ends[link] = np.sort([receiver, other], axis=0).T
         lost = np.zeros((self._count, 2))
-        lost[link, (own > other).astype(np.int64)] = weights
+        lost[link, (receiver > other).astype(np.int64)] = weights
         signs = np.tile([1.0, -1.0], self._count)
         layout = ends.ravel(), 2 * np.arange(self._count + 1)
         shape = self.base.size, self._count
@@ -166,18 +166,18 @@ class _FailingLinks:
 
     @cached_property
     def _pattern(self) -> Any:
-        """The places in W of the edges' weights and then of the diagonal, numbered from 1."""
-        own, other, _, _ = self._entries
+        """The positions in W of the edges' weights and then of the diagonal, numbered from 1."""
+        receiver, other, _, _ = self._entries
         n = self.base.size
-        rows = np.append(own, np.arange(n))
+        rows = np.append(receiver, np.arange(n))
         columns = np.append(other, np.arange(n))
-        places = (rows, columns) if self._keeps_rows else (columns, rows)
-        return sparse.csr_array((np.arange(1, len(rows) + 1), places), shape=(n, n))
+        coordinates = (rows, columns) if self._keeps_rows else (columns, rows)
+        return sparse.csr_array((np.arange(1, len(rows) + 1), coordinates), shape=(n, n))
 
     def _create_step(self, fails: Any, name: str) -> Topology:
-        own, _, weights, link = self._entries
+        receiver, _, weights, link = self._entries
         lost = weights * np.asarray(fails, bool)[link]
-        diagonal = self.base.W.diagonal() + np.bincount(own, lost, self.base.size)
+        diagonal = self.base.W.diagonal() + np.bincount(receiver, lost, self.base.size)
         pattern = self._pattern
         values = np.append(weights - lost, diagonal)[pattern.data - 1]
         W = sparse.csr_array((values, pattern.indices, pattern.indptr), pattern.shape, copy=True)

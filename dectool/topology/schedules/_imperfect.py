@@ -222,12 +222,12 @@ def _read_array(name: str, given: Any, shape: tuple[int, ...]) -> Array:
         array = np.array(None)
     fits = array.size and (not array.ndim or shape in (array.shape, array.shape[1:]))
     if array.dtype.kind not in "biuf" or not fits or isinstance(given, range):
-        found = f"has the shape {array.shape}" if array.ndim else f"is {given!r:.60}"
+        description = f"has the shape {array.shape}" if array.ndim else f"is {given!r:.60}"
         form = (
             f"an array of shape {shape}, or one for each step" if shape else "or one for each step"
         )
         raise ArgumentError(
-            f"{name} {found}; pass a number, {form}. A range is only valid as the whole delay"
+            f"{name} {description}; pass a number, {form}. A range is only valid as the whole delay"
         )
     return array.reshape(-1, math.prod(shape) if array.ndim else 1)
 
@@ -260,9 +260,9 @@ def _advise_of_dead_links(links: Links, name: str) -> None:
     if (parts := connected_components(left, directed=False)[0]) > 1:
         warn(Advice(f"{name} has {parts} parts between which no message ever arrives"))
     elif "newest" in links.rules and (links.loss == 1).all(0).any():
-        held = "the first one" if links.initial is None else "the initial value"
+        substitute = "the first one" if links.initial is None else "the initial value"
         advice = (
-            f"{name} has links that lose every message, so their receivers use {held} "
+            f"{name} has links that lose every message, so their receivers use {substitute} "
             "forever; remove them from the graph, or use receive='self'"
         )
         warn(Advice(advice))

@@ -71,8 +71,8 @@ def _list_features(graphs: Sequence[Topology], draws: Ints) -> list[Floats]:
 def _sketch(graph: Topology) -> Floats:
     """Return a count sketch of W, which roughly preserves inner products."""
     W = graph.W
-    places = np.repeat(np.arange(graph.size), np.diff(W.indptr)) * graph.size + W.indices
-    hashes = places.astype(np.uint64) + np.uint64(1)
+    flat_indices = np.repeat(np.arange(graph.size), np.diff(W.indptr)) * graph.size + W.indices
+    hashes = flat_indices.astype(np.uint64) + np.uint64(1)
     for _ in range(2):
         hashes *= np.uint64(0x9E3779B97F4A7C15)
         hashes ^= hashes >> np.uint64(32)
@@ -109,9 +109,9 @@ def _find_period(draws: Ints) -> int | None:
     counts = np.bincount(draws)
     for index in np.flatnonzero((counts > 3) & (2 * counts <= steps)):
         events = int(counts[index])
-        places = np.flatnonzero(draws == index)
-        period = int(places[1] - places[0])
-        if not np.array_equal(places, np.arange(places[0] % period, steps, period)):
+        occurrences = np.flatnonzero(draws == index)
+        period = int(occurrences[1] - occurrences[0])
+        if not np.array_equal(occurrences, np.arange(occurrences[0] % period, steps, period)):
             continue
         candidates = int(np.count_nonzero(counts == events))
         if 10**6 * candidates * (steps // events) ** 2 < math.comb(steps, events):
@@ -134,5 +134,5 @@ def _find_recurrence(occurs: Floats) -> int | None:
         return None
     pairs = np.correlate(occurs, occurs, "full")[len(occurs) :]
     choices = gammaln(events + 1) - gammaln(pairs + 1) - gammaln(events - pairs + 1)
-    found = np.flatnonzero(choices + pairs * math.log(events / (len(occurs) - events)) < _LOG_LEVEL)
-    return int(found[0]) + 1 if len(found) else None
+    lags = np.flatnonzero(choices + pairs * math.log(events / (len(occurs) - events)) < _LOG_LEVEL)
+    return int(lags[0]) + 1 if len(lags) else None

@@ -98,8 +98,8 @@ class Links:
             delays = _look_up(self.delay, steps, edges)
         arrives = bits.astype(np.uint32) >= _look_up(self.loss, steps, edges) * 2.0**32
         if self.has_idle and not self.idle_sends:
-            senders, places = np.unique(self.ends[1][edges], return_inverse=True)
-            arrives &= self.draw_active(steps, senders)[:, places]
+            senders, sender_indices = np.unique(self.ends[1][edges], return_inverse=True)
+            arrives &= self.draw_active(steps, senders)[:, sender_indices]
         return delays, arrives
 
     def draw_noise(self, step: int, message: int, edges: Ints, width: int) -> Array:

@@ -142,11 +142,11 @@ def geographic_gossip(n: int, radius: float, *, seed: int | None = None) -> Sche
         networks, IEEE Trans. Signal Processing 56(3), 2008.
     """
     n = check_index("n", n, 2)
-    own_seed = check_schedule_seed(seed)
-    graph, _ = draw_geometric(n, radius, own_seed)
-    places = np.array([graph.nodes[rank]["pos"] for rank in range(n)])
+    checked_seed = check_schedule_seed(seed)
+    graph, _ = draw_geometric(n, radius, checked_seed)
+    positions = np.array([graph.nodes[rank]["pos"] for rank in range(n)])
     name = f"geographic gossip of {n} (radius={radius:g})"
-    make = _Geographic(from_graph(graph, weights="uniform"), places, own_seed, name)
+    make = _Geographic(from_graph(graph, weights="uniform"), positions, checked_seed, name)
     schedule = create_random_schedule(make, seed, size=n, name=name)
     schedule.positions = make.base.positions
     return schedule
@@ -237,6 +237,6 @@ _IN_USE: WeakValueDictionary[tuple[int, int, int, str], Topology] = WeakValueDic
 
 
 def _pair(n: int, first: int, second: int, name: str) -> Topology:
-    if (found := _IN_USE.get(key := (n, first, second, name))) is None:
-        found = _IN_USE[key] = mix_half(partners(n, np.array([first]), np.array([second])), name)
-    return found
+    if (topology := _IN_USE.get(key := (n, first, second, name))) is None:
+        topology = _IN_USE[key] = mix_half(partners(n, np.array([first]), np.array([second])), name)
+    return topology

@@ -78,11 +78,11 @@ def mix_with(sources: Ints, weight: float, name: str, rule: str) -> Topology:
     ranks = np.arange(n)
     ends = np.arange(n + 1)
     ends[1:] += (sources != ranks).cumsum()
-    own, other = ends[:-1] + (sources < ranks), ends[:-1] + (sources > ranks)
+    diagonal, other = ends[:-1] + (sources < ranks), ends[:-1] + (sources > ranks)
     W: Any = copy.copy(_create_empty(n))  # the constructor's checks take longer than a step
     W.indptr, W.indices, W.data = ends, np.empty(ends[-1], np.int64), np.zeros(ends[-1])
-    W.indices[own], W.indices[other] = ranks, sources
-    W.data[own] = 1.0 - weight
+    W.indices[diagonal], W.indices[other] = ranks, sources
+    W.data[diagonal] = 1.0 - weight
     W.data[other] += weight
     return Topology._of_doubly_stochastic(W, name, rule)
 
@@ -94,9 +94,9 @@ def _create_empty(n: int) -> sparse.csr_array:
 
 def partners(n: int, first: Ints, second: Ints) -> Ints:
     """Return each rank's partner, itself if it has none, given disjoint pairs."""
-    found = np.arange(n)
-    found[first], found[second] = second, first
-    return found
+    partner = np.arange(n)
+    partner[first], partner[second] = second, first
+    return partner
 
 
 def greedy_matching(size: int, first: Ints, second: Ints) -> Ints:
@@ -106,15 +106,15 @@ def greedy_matching(size: int, first: Ints, second: Ints) -> Ints:
     of its ends is always kept, and removes all edges that touch it.
     """
     partner = np.arange(size)
-    place = np.arange(first.size)
-    while place.size:
+    remaining = np.arange(first.size)
+    while remaining.size:
         earliest = np.full(size, first.size)
-        np.minimum.at(earliest, first[place], place)
-        np.minimum.at(earliest, second[place], place)
-        leads_first = earliest[first[place]] == place
-        leads_second = earliest[second[place]] == place
-        kept = place[leads_first & leads_second]
+        np.minimum.at(earliest, first[remaining], remaining)
+        np.minimum.at(earliest, second[remaining], remaining)
+        leads_first = earliest[first[remaining]] == remaining
+        leads_second = earliest[second[remaining]] == remaining
+        kept = remaining[leads_first & leads_second]
         partner[first[kept]], partner[second[kept]] = second[kept], first[kept]
         free = partner == np.arange(size)
-        place = place[free[first[place]] & free[second[place]]]
+        remaining = remaining[free[first[remaining]] & free[second[remaining]]]
     return partner

@@ -185,10 +185,10 @@ class _Arnoldi:
 
     def confirm(self, estimate: RateEstimate) -> RateEstimate:
         """Return the estimate of another start vector, which stays certain if this one agrees."""
-        own = self.run()
-        apart = abs(own.value - estimate.value)
+        second = self.run()
+        apart = abs(second.value - estimate.value)
         # Two spurious values would agree by chance within the allowed error, but not within theirs.
-        if own.is_certain and apart <= own.error + estimate.error:
+        if second.is_certain and apart <= second.error + estimate.error:
             return estimate
         return RateEstimate(estimate.value, max(apart, estimate.error), False)
 

@@ -177,8 +177,10 @@ def _periodic_rate(schedule: Schedule) -> float:
     for k in range(period):
         _check_rows("mean_square_rate", schedule, row_sums(schedule.at(k).W))
     steps = [schedule.at(k).W for k in range(period)]
-    found = schedule.at(0)._slem if period == 1 else _spectrum.periodic_modulus(steps)
-    return found._replace(rate=found.rate**2).check(f"mean_square_rate of {schedule.name}").rate
+    estimate = schedule.at(0)._slem if period == 1 else _spectrum.periodic_modulus(steps)
+    return (
+        estimate._replace(rate=estimate.rate**2).check(f"mean_square_rate of {schedule.name}").rate
+    )
 
 
 def _radius(law: Law, small: int = _SMALL) -> float:
@@ -247,11 +249,11 @@ def _by_preconditioning(apply: Operator, inverse: Operator, size: int) -> Floats
     start = inverse(generic(size))[:, None]
     # Convergence is checked below.
     with warnings.catch_warnings(action="ignore", category=UserWarning):
-        _, found = lobpcg(
+        _, vectors = lobpcg(
             column(lambda v: v - apply(v)), start, M=column(inverse), tol=_RESIDUAL,
             maxiter=100, largest=False,
         )  # fmt: skip
-    v: Floats = np.asarray(found, np.float64)[:, 0] / np.linalg.norm(found)
+    v: Floats = np.asarray(vectors, np.float64)[:, 0] / np.linalg.norm(vectors)
     image = apply(v)
     return v if np.linalg.norm(image - (v @ image) * v) <= 10.0 * _RESIDUAL else None
 
@@ -278,9 +280,9 @@ def _radius_over_rotations(law: Law) -> float:
 def _positive_radius(apply: Operator, size: int, symmetric: bool, small: int = _SMALL) -> float:
     """Return the spectral radius of a map that preserves a cone, which is then an eigenvalue."""
     if symmetric and size > small:
-        found = lanczos(apply, size, restarts=_spectrum.LONG // 10)
-        if found is not None:
-            return max(0.0, found)
+        eigenvalue = lanczos(apply, size, restarts=_spectrum.LONG // 10)
+        if eigenvalue is not None:
+            return max(0.0, eigenvalue)
     return _spectrum.radius(apply, size, small=small).check("the mean-square rate").rate
 
 
@@ -295,8 +297,8 @@ def _double_center(X: Floats) -> Floats:
 def _largest(M: Floats) -> float:
     if len(M) <= _spectrum.DENSE:
         return max(0.0, float(np.linalg.eigvalsh(M)[-1]))
-    found = lanczos(lambda v: np.asarray(M @ v), len(M), restarts=_spectrum.LONG)
-    return max(0.0, float(np.linalg.eigvalsh(M)[-1]) if found is None else found)
+    eigenvalue = lanczos(lambda v: np.asarray(M @ v), len(M), restarts=_spectrum.LONG)
+    return max(0.0, float(np.linalg.eigvalsh(M)[-1]) if eigenvalue is None else eigenvalue)
 
 
 def _get_law(who: str, schedule: Schedule) -> Law | SampledLaw:

@@ -287,14 +287,14 @@ def _count_steps(
             )
         powers.append(powers[-1] @ powers[-1])
     # Closeness is monotone, so the largest insufficient number of periods is found bit by bit.
-    periods, reached = 0, np.eye(n)
+    periods, product = 0, np.eye(n)
     for digit in range(len(powers) - 2, -1, -1):
-        candidate = powers[digit] @ reached
+        candidate = powers[digit] @ product
         if not close(candidate):
-            periods, reached = periods + 2**digit, candidate
+            periods, product = periods + 2**digit, candidate
     k = 0
-    while not close(reached):
-        reached = np.asarray(steps[k] @ reached)
+    while not close(product):
+        product = np.asarray(steps[k] @ product)
         k += 1
     return periods * len(steps) + k
 

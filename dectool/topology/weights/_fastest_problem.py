@@ -137,25 +137,25 @@ class WeightProblem(abc.ABC):
         return np.asarray((self.left(U) * (V[self.first] - V[self.second])) @ sizes)
 
     def bound(
-        self, trace: float, stretch: Floats, reached: float, near: Multipliers | None = None
+        self, trace: float, stretch: Floats, feasible_norm: float, near: Multipliers | None = None
     ) -> float:
         r"""Return a lower bound on :math:`\lVert W - J \rVert_2` over all W, from a dual matrix D.
 
         D has nuclear norm at most 1, and its rows and columns sum to 0; then
         :math:`\lVert W - J \rVert_2 \ge \langle D, W - J \rangle = tr D - \sum_e c_e w_e` with
         :math:`c_e = p_e^T D a_e`. Where weights may have any sign, an optimal W still has
-        :math:`|W_{ij} - 1/n| \le` reached.
+        :math:`|W_{ij} - 1/n| \le` ``feasible_norm``.
 
         Args:
             trace: tr D.
             stretch: c, shape (m,).
-            reached: ‖W - J‖₂ of some feasible W.
+            feasible_norm: ‖W - J‖₂ of some feasible W.
             near: An approximate dual solution, as for ``cover``.
         """
         if self.mixing:
             return max(0.0, trace - self.cover(stretch, near))
         rest = self.balance(stretch)
-        most = float(rest.sum()) / self.n + reached * float(np.abs(rest).sum())
+        most = float(rest.sum()) / self.n + feasible_norm * float(np.abs(rest).sum())
         return max(0.0, trace - most)
 
 
@@ -317,8 +317,8 @@ class Directed(WeightProblem):
         ends, values = self.first[order], y[order]
         starts = np.searchsorted(ends, np.arange(self.n))
         total = np.concatenate([[0.0], np.cumsum(values)])
-        place = np.arange(y.size) - starts[ends]
-        level = (total[1:] - total[starts[ends]] - 1.0) / (place + 1)
+        index = np.arange(y.size) - starts[ends]
+        level = (total[1:] - total[starts[ends]] - 1.0) / (index + 1)
         kept = np.bincount(ends, values > level, self.n).astype(np.int64)
         z = np.maximum(level[np.minimum(starts + kept - 1, y.size - 1)], 0.0)
         excess: Floats = y - z[self.first]
@@ -366,6 +366,6 @@ def _solve_lp(n: int, A: Matrix, c: Floats) -> Floats:
     bounds = [(0.0, None)] * n + [(None, None)] * free
     # SciPy's type stubs omit sparse constraints, which HiGHS accepts.
     limits: Any = (-A.T).tocsr()
-    found = linprog(cost, A_ub=limits, b_ub=-c, bounds=bounds, method="highs")
-    x: Floats | None = found.x
+    solution = linprog(cost, A_ub=limits, b_ub=-c, bounds=bounds, method="highs")
+    x: Floats | None = solution.x
     return np.zeros(n + free) if x is None else x

@@ -57,9 +57,9 @@ def smooth(problem: WeightProblem, *starts: Floats) -> tuple[Floats, float]:
     search.warm(w)
     for share, steps in _STAGES:
         w, duals = search.descend(w, share * first, steps)
-        reached = problem.norm(w)
-        if reached < best:
-            best_w, best = w, reached
+        norm = problem.norm(w)
+        if norm < best:
+            best_w, best = w, norm
         for dual in duals:
             bound = max(bound, problem.bound(dual.trace, dual.stretch, best))
         if best - bound <= _GAP * best:

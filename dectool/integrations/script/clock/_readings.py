@@ -67,12 +67,12 @@ class Readings(NamedTuple):
 
 @final
 class ClockWatch:
-    """The places at which a rank's code has read the clock, or waited by it."""
+    """The instructions at which a rank's code has read the clock, or waited by it."""
 
     def __init__(self) -> None:
         """Track a rank's use of the clock, to tell if the run can be timed for other networks."""
         # By code object and instruction offset: the reader's module, and what it has read.
-        self._places: dict[tuple[CodeType, int], tuple[str, str]] = {}
+        self._instructions: dict[tuple[CodeType, int], tuple[str, str]] = {}
         self._obstacle = ""  # why the run certainly depends on the network, if it does
         self._doubt = ""  # why it may depend on it
 
@@ -89,9 +89,9 @@ class ClockWatch:
             if not (is_event or module.startswith(_PASSING)):
                 break
             frame = frame.f_back
-        place = frame.f_code, frame.f_lasti
-        if place in self._places or not _is_importing_library(frame):
-            self._places[place] = str(frame.f_globals.get("__name__")), what
+        instruction = frame.f_code, frame.f_lasti
+        if instruction in self._instructions or not _is_importing_library(frame):
+            self._instructions[instruction] = str(frame.f_globals.get("__name__")), what
 
     def note_sleep(self, code: CodeType | None, position: int) -> None:
         """Note a sleep, since a script that polls may behave differently on another network.
@@ -109,7 +109,7 @@ class ClockWatch:
         self._doubt = self._doubt or "the wait for a DataLoader's workers may depend on the network"
 
     def note_background_operator(self) -> None:
-        """Note an operator whose time depends on its place among the program's operators."""
+        """Note an operator whose time depends on its position among the program's operators."""
         self._doubt = self._doubt or "a background operation runs PyTorch's operators on the GPU"
 
     def judge(self, files: Iterable[str]) -> Readings:
@@ -121,20 +121,20 @@ class ClockWatch:
         """
         sources = {file: "".join(linecache.getlines(file)) for file in sorted(files)}
         obstacle = self._obstacle
-        doubts = []
-        library_doubt = ""
+        warnings = []
+        library_warning = ""
         printed: list[str] = []
-        # Each place is an instruction that has read a quantity (`what`). An obstacle rules out
-        # another timing, a doubt may do so, and `printed` has patterns for the times in the output.
-        for (code, position), (module, what) in list(self._places.items()):
+        # Each entry is an instruction that has read a quantity (`what`). An obstacle rules out
+        # another timing, a warning may do so, and `printed` has patterns for the printed times.
+        for (code, position), (module, what) in list(self._instructions.items()):
             line, end = _locate(code, position)
             known = (p for name, p in _HARMLESS.items() if f"{module}.".startswith(f"{name}."))
             if (pattern := next(known, None)) is not None:
                 printed.append(pattern)
                 library = module.partition(".")[0]
                 # The script may get the time back from the library that displays it.
-                if place := _search(_READ_BACK.get(library), sources):
-                    doubts.append(f"{place} may act on the time that {library} reads")
+                if location := _search(_READ_BACK.get(library), sources):
+                    warnings.append(f"{location} may act on the time that {library} reads")
             # dectool acts on what it reads, and other quantities are not traced through the source.
             elif module.startswith("dectool.") or what not in ("the clock", "the bytes sent"):
                 obstacle = f"{line} reads {what}"
@@ -144,12 +144,12 @@ class ClockWatch:
                 # A method that is named like a logger's may be the script's own.
                 if patterns is None or _search(_OWN_DISPLAYS, sources):
                     if is_installed(code.co_filename) and module != "__main__":
-                        library_doubt = f"{LIBRARY_CLOCK} ({module}), and may act on it"
+                        library_warning = f"{LIBRARY_CLOCK} ({module}), and may act on it"
                     else:
-                        doubts.append(f"{line} reads {what}, and may act on it")
+                        warnings.append(f"{line} reads {what}, and may act on it")
                 printed += patterns or ()
-        doubt = next(iter(doubts), self._doubt or library_doubt)
-        return Readings(obstacle, doubt, [*dict.fromkeys(filter(None, printed))])
+        warning = next(iter(warnings), self._doubt or library_warning)
+        return Readings(obstacle, warning, [*dict.fromkeys(filter(None, printed))])
 
 
 def _is_importing_library(frame: FrameType | None) -> bool:
@@ -171,7 +171,7 @@ def _search(pattern: str | None, sources: Mapping[str, str]) -> str:
 
 
 def _locate(code: CodeType, position: int) -> tuple[str, tuple[int, int]]:
-    """Return an instruction's place, as "train.py:12", and the line and column of its end."""
+    """Return an instruction's location, as "train.py:12", and the line and column of its end."""
     positions = itertools.islice(code.co_positions(), position // 2, None)
     line, end_line, _, end_column = next(positions, (None, None, None, None))
     return f"{os.path.basename(code.co_filename)}:{line}", (end_line or 0, end_column or 0)

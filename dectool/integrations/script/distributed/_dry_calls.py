@@ -36,7 +36,7 @@ Work = Callable[[Communicator, Sequence[int], Sequence[int]], T]
 """A repeatable collective, from the survivors, their ranks in the group, and the givers."""
 
 _GATHERS = ("allgather", "all_gather", "gather", "alltoall", "all_to_all")
-"""The beginnings of the names of the operations whose result has a place for each rank."""
+"""The beginnings of the names of the operations whose result has an entry for each rank."""
 _SUMS = ("allreduce", "reduce")
 _MARK = "end the line with `# dectool: metric`"
 
@@ -95,9 +95,9 @@ def with_givers(comm: Communicator, work: Work[T]) -> Callable[[Communicator, Se
         # same membership, so they agree on whether to exchange the flags.
         if not cast(Reliable, members._operations.context[0]).is_renewed:
             return work(members, ranks, ranks)
-        others = [place for place in range(members.size) if place != members.rank]
+        others = [group_rank for group_rank in range(members.size) if group_rank != members.rank]
         dry_flags = members.exchange(dict.fromkeys(others, is_dry), others) | {members.rank: is_dry}
-        givers = [rank for place, rank in enumerate(ranks) if not dry_flags[place][0]]
+        givers = [rank for group_rank, rank in enumerate(ranks) if not dry_flags[group_rank][0]]
         return work(members, ranks, givers or ranks)
 
     return run
@@ -155,10 +155,10 @@ def check_call(comm: Communicator, operation: str, line: str) -> Callable[[Seque
     if not (is_combining and comm._operations.survives and _needs_other_workers(comm, line)):
         return lambda givers: None
     rank = _state.current().comm.rank
-    is_own = is_scripts_collective()
+    is_from_script = is_scripts_collective()
 
     def object_to(kind: type[Exception], text: str) -> None:
-        if is_own:
+        if is_from_script:
             raise kind(text)
         if line not in _warned:
             _warned.add(line)
@@ -166,7 +166,11 @@ def check_call(comm: Communicator, operation: str, line: str) -> Callable[[Seque
 
     def check_givers(givers: Sequence[int]) -> None:
         if is_gather and len(givers) < comm.size and not is_alone(comm):
-            lost = [k for place, k in enumerate(comm._list_world_ranks()) if place not in givers]
+            lost = [
+                k
+                for group_rank, k in enumerate(comm._list_world_ranks())
+                if group_rank not in givers
+            ]
             object_to(
                 PeerLostError,
                 f"the {operation} at {line} lacks the values of the lost ranks {lost}; if the "
@@ -183,7 +187,7 @@ def check_call(comm: Communicator, operation: str, line: str) -> Callable[[Seque
             "a count of tokens or the best validation loss, also put that in a dict and "
             f"{get_registry(_state.current().comm).advice}",
         )
-    elif is_own and line not in _called:
+    elif is_from_script and line not in _called:
         _called.add(line)
         _announce(comm, operation, line)
     return check_givers

@@ -437,11 +437,15 @@ class ScriptProcessGroup(dist.ProcessGroup):
         ) -> Any:
             """Exchange among the survivors; return the tensors that count, by rank in the group."""
             # `members` numbers the survivors from 0, so ranks of the group are translated.
-            places = {rank: k for k, rank in enumerate(ranks) if rank != me}
+            group_ranks = {rank: k for k, rank in enumerate(ranks) if rank != me}
             live_sends = {
-                places[k]: x for k, x in zip(remote_sends, values, strict=True) if k in places
+                group_ranks[k]: x
+                for k, x in zip(remote_sends, values, strict=True)
+                if k in group_ranks
             }
-            received = members.exchange(live_sends, [places[k] for k in senders if k in places])
+            received = members.exchange(
+                live_sends, [group_ranks[k] for k in senders if k in group_ranks]
+            )
             parts = from_self | {ranks[k]: x for k, x in received.items()}
             return {rank: x for rank, x in parts.items() if rank in givers}
 

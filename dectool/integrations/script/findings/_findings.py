@@ -161,21 +161,23 @@ def findings(ranks: Sequence[Observed | None], *, in_study: bool = False) -> Ite
     """
     alive = [observed for observed in ranks if observed is not None]
     if len(alive) > 1:
-        doubts = dict.fromkeys(doubt for observed in alive for doubt in observed.doubts)
+        warnings = dict.fromkeys(warning for observed in alive for warning in observed.doubts)
         common = _find_common_models(alive)
         copies = (copy for observed in alive for copy in observed.replicas.copies)
         # Whether the copy that a note is about was never the model of all ranks.
-        is_own = defaultdict[str, bool](bool)
-        for doubt, checksums in copies:
-            is_own[doubt] |= common.isdisjoint(checksums)
-        for doubt in doubts:
-            if is_own.get(doubt, True) and not (in_study and doubt.endswith(SAVED_COPY)):
-                yield doubt
+        is_rank_specific = defaultdict[str, bool](bool)
+        for warning, checksums in copies:
+            is_rank_specific[warning] |= common.isdisjoint(checksums)
+        for warning in warnings:
+            if is_rank_specific.get(warning, True) and not (
+                in_study and warning.endswith(SAVED_COPY)
+            ):
+                yield warning
         yield from _find_frequent_collectives(alive)
         yield from _find_saved_replicas(ranks, common)
         yield from _find_unequal_steps(ranks)
     yield from _find_shifted_rounds(alive)
-    models = {rank: own for observed in alive for rank, own in observed.models.items()}
+    models = {rank: model for observed in alive for rank, model in observed.models.items()}
     groups = _group_peers(models)
     yield from islice(_find_different_starts(groups), 1)
     yield from islice(_find_repeated_shards(models), 1)
@@ -335,12 +337,12 @@ def _find_frequent_collectives(ranks: Sequence[Observed]) -> Iterator[str]:
             )
     if costs:
         fix = "call them rarely"
-        own_calls = [cost for cost in costs if IN_BATCH_NORM not in cost]
-        if not own_calls:
+        script_calls = [cost for cost in costs if IN_BATCH_NORM not in cost]
+        if not script_calls:
             fix = "turn SyncBatchNorm off"
-        elif ranks[0].sync_batch_norm or own_calls != costs:
+        elif ranks[0].sync_batch_norm or script_calls != costs:
             fix += ", and turn SyncBatchNorm off"
-        if any(THROUGH in cost for cost in costs[:_MOST_LINES] if cost in own_calls):
+        if any(THROUGH in cost for cost in costs[:_MOST_LINES] if cost in script_calls):
             fix += ", by the framework's options or by overriding the function that is named"
         yield (
             f"{_FREQUENT}, which "
@@ -369,8 +371,8 @@ def _find_saved_replicas(
         for number, observed in enumerate(ranks)
         if observed and observed.replicas.saves
     }
-    for rank, own_saves in saves.items():
-        for step, (line, checksum) in sorted(own_saves.items(), reverse=True):
+    for rank, rank_saves in saves.items():
+        for step, (line, checksum) in sorted(rank_saves.items(), reverse=True):
             shard = cast(Observed, ranks[rank]).shard
             peers = (
                 observed

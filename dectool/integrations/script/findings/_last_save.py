@@ -29,7 +29,7 @@ import torch
 
 from dectool._io._atomic import written_whole
 from dectool._training._tensors import hash_sample
-from dectool._training.replay._dry_files import _is_own_call
+from dectool._training.replay._dry_files import _is_internal_call
 from dectool._training.replay._file_routes import locate
 from dectool._user_code._files import WRITES, to_absolute
 from dectool.integrations.script import _state
@@ -127,7 +127,7 @@ def _follow_files(event: str, args: tuple[Any, ...]) -> None:
     """Note the files that the script writes, and where it moves them; an audit hook."""
     if event == "open" and args[2] & WRITES:
         with suppress(OSError):  # the working directory may be gone
-            if (path := to_absolute(args[0])) and not _is_own_call():
+            if (path := to_absolute(args[0])) and not _is_internal_call():
                 _files[path] = _File(calling_line())
     elif event in ("os.link", "os.rename"):
         old, new = (f"{to_absolute(path)}" for path in args[:2])
@@ -249,7 +249,7 @@ def save_mean(rank: _state.RankContext) -> bool:
                 _align_buffers(stepper)
             stack.enter_context(stepper.averaged())
         written = [path for path, file in loaded.items() if _write_mean(path, *file)]
-        all_written = {path for own in allgather_json(rank, written) for path in own}
+        all_written = {path for paths in allgather_json(rank, written) for path in paths}
         left = [path for path in files if path not in all_written and due[path] == rank.comm.rank]
         beside = _write_beside(left, steppers)
     _report(rank, written, beside)
@@ -275,12 +275,12 @@ def _select_due(lines: Mapping[int, Mapping[str, str]]) -> dict[str, int]:
     ``lines`` has the line that has written each path, by rank. A line that several ranks have
     executed with different paths saves the state of each.
     """
-    writers = Counter(path for own in lines.values() for path in own)
-    callers = Counter(line for own in lines.values() for line in {*own.values()})
+    writers = Counter(path for rank_lines in lines.values() for path in rank_lines)
+    callers = Counter(line for rank_lines in lines.values() for line in {*rank_lines.values()})
     return {
         path: rank
-        for rank, own in reversed([*lines.items()])
-        for path, line in own.items()
+        for rank, rank_lines in reversed([*lines.items()])
+        for path, line in rank_lines.items()
         if callers[line] == 1 or writers[path] > 1
     }
 
@@ -324,8 +324,8 @@ def _load_files(
     loaded = {}
     for path in files:
         # Only the very bytes that this process has written are unpickled.
-        if (found := _read_save(path)) is not None:
-            save, content = found
+        if (parsed := _read_save(path)) is not None:
+            save, content = parsed
             with _attempt(save):
                 value = save.format.load(content)
                 if (contents := inspect_value(value, steppers)).is_recognized:

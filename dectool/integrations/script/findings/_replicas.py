@@ -220,8 +220,8 @@ def _locate_random_shard(tensor: Any) -> str | None:
     # Fewer than three quarters of the sample are distinct.
     if 4 * len(set(sample)) < 3 * _SAMPLE:
         return None
-    places = zip(tensor.device_mesh.get_coordinate() or (), tensor.placements, strict=False)
-    return str([index for index, placement in places if not placement.is_replicate()])
+    pairs = zip(tensor.device_mesh.get_coordinate() or (), tensor.placements, strict=False)
+    return str([index for index, placement in pairs if not placement.is_replicate()])
 
 
 def _suggest_fix(rank: _state.RankContext) -> str | None:

@@ -41,7 +41,7 @@ def inspect_value(value: object, steppers: Sequence[StrategyStepper]) -> Content
     """Compare the tensors and arrays in a value with the models' current ones."""
     models = [{*select_dense(s.r.trained)} for s in steppers]
     trained = set[Tensor]().union(*models)
-    own = [x for s in steppers for x in (*s.model.names, *s.r.trained, *s.model.buffers())]
+    current = [x for s in steppers for x in (*s.model.names, *s.r.trained, *s.model.buffers())]
     shapes = {p.shape for p in trained}
     pairs: list[tuple[Tensor, Tensor]] = []
     others: list[Tensor] = []
@@ -50,19 +50,19 @@ def inspect_value(value: object, steppers: Sequence[StrategyStepper]) -> Content
     elements = 0
     scalars = {p.real.item() for p in trained if p.numel() == 1}
     for group in group_tensors([value], scalars=scalars):
-        found = _match(group, select_dense(own))
-        weights = {*found.values()}
+        matches = _match(group, select_dense(current))
+        weights = {*matches.values()}
         has_match |= not weights.isdisjoint(trained)
         elements += sum(map(torch.numel, group))
-        unmatched = [x for x in group if x not in found and x.numel()]
+        unmatched = [x for x in group if x not in matches and x.numel()]
         others += unmatched
         # A container counts if it has a whole model, or a part of one and no other weights. So an
         # earlier model does not count, even if some of its tensors have not changed since.
         is_pure = not any(x.is_floating_point() and x.shape in shapes for x in unmatched)
         if is_pure or any(model <= weights for model in models):
-            pairs += found.items()
+            pairs += matches.items()
         else:
-            skipped += found
+            skipped += matches
     present = {weight for _, weight in pairs} & trained
     is_rearranged = _has_rearranged(others, trained)
     is_doubtful = is_rearranged or _may_have_missing(others + skipped, models, present)
@@ -70,17 +70,17 @@ def inspect_value(value: object, steppers: Sequence[StrategyStepper]) -> Content
     return Contents(pairs, has_match or is_rearranged, bool(present) and not is_doubtful, is_part)
 
 
-def _match(group: Sequence[Tensor], own: Sequence[Tensor]) -> dict[Tensor, Tensor]:
-    """Map each floating-point tensor that equals one of ``own``, up to a cast, to that one."""
-    pool = dict.fromkeys(own)
-    found = {}
+def _match(group: Sequence[Tensor], current: Sequence[Tensor]) -> dict[Tensor, Tensor]:
+    """Map each floating-point tensor that equals one of ``current``, up to a cast, to that one."""
+    pool = dict.fromkeys(current)
+    matches = {}
     for x in filter(torch.is_floating_point, group):
         equal = (p for p in pool if p.shape == x.shape and torch.equal(x, p.detach().to(x)))
         if (weight := next(equal, None)) is not None:
-            found[x] = weight
+            matches[x] = weight
             # Move it to the end, so that equal tensors are matched in their order.
             pool[weight] = pool.pop(weight)
-    return found
+    return matches
 
 
 def _read_ends(x: Tensor) -> Tensor:
@@ -91,7 +91,7 @@ def _read_ends(x: Tensor) -> Tensor:
 def _has_rearranged(others: Sequence[Tensor], trained: Collection[Tensor]) -> bool:
     """Return whether a tensor was transposed, reshaped, joined or cut from trained ones.
 
-    All of these leave the first or the last element in its place.
+    All of these leave the first or the last element where it was.
     """
     floats = [*filter(torch.is_floating_point, others)]
     if not (floats and trained):
@@ -99,10 +99,10 @@ def _has_rearranged(others: Sequence[Tensor], trained: Collection[Tensor]) -> bo
     shapes = {p.shape for p in trained}
     ends = torch.stack([_read_ends(p).real.double() for p in trained])
     for x in floats:
-        own_ends = _read_ends(x).double()
-        is_equal = (ends.to(x.dtype).double() == own_ends).any(0)
+        current_ends = _read_ends(x).double()
+        is_equal = (ends.to(x.dtype).double() == current_ends).any(0)
         # Zero and one are initial values, and short numbers are often equal by chance.
-        count = int((is_equal & (own_ends != 0) & (own_ends != 1)).sum())
+        count = int((is_equal & (current_ends != 0) & (current_ends != 1)).sum())
         has_ends = count >= (1 if x.element_size() > 2 else 2)
         # With a parameter's shape, it is usually that parameter's earlier value.
         if has_ends and (x.shape not in shapes or any(is_transpose(x, p) for p in trained)):

@@ -160,8 +160,8 @@ def note_other_weights(value: object) -> None:
         ]
         for saved in group_tensors(value) if models else ():
             if _has_other_weights(saved, models):
-                rank.doubts[doubt := f"{calling_line()} {SAVED_COPY}"] = None
-                replicas.copies.append((doubt, _list_checksums(saved, models[-1])))
+                rank.doubts[warning := f"{calling_line()} {SAVED_COPY}"] = None
+                replicas.copies.append((warning, _list_checksums(saved, models[-1])))
 
 
 def _list_checksums(saved: list[torch.Tensor], model: list[torch.Tensor]) -> set[int | None]:

@@ -59,7 +59,7 @@ def start(ops: RemoteOperations, options: _state.Options, meter: Meter | None) -
         setattr(device, method, set_attribute(meter, "paused", True)(getattr(device, method)))
 
 
-def _get_own_index() -> int:
+def _get_local_index() -> int:
     rank = _state.rank
     return rank.nodes.beside(rank.comm.rank).index(rank.comm.rank) if rank else 0
 
@@ -75,11 +75,11 @@ def _patch_tensors() -> None:
         return cuda(x, _patching.place("cuda"), *args, **named)
 
     def get_index(x: torch.Tensor) -> int:
-        return _get_own_index() if x.is_cuda and is_outside(sys._getframe(1)) else read_index(x)
+        return _get_local_index() if x.is_cuda and is_outside(sys._getframe(1)) else read_index(x)
 
     def get_device(x: torch.Tensor) -> Any:
         if x.is_cuda and is_outside(sys._getframe(1)):
-            return device("cuda", _get_own_index())
+            return device("cuda", _get_local_index())
         return read_device(x)
 
     def restore(storage: Any, location: str) -> Any:
@@ -128,14 +128,14 @@ def _patch_generators() -> None:
     def list_states() -> list[torch.Tensor]:
         return [cuda.get_rng_state() for _ in range(_runtime.count_gpus())]
 
-    def set_own_state(new_states: Iterable[torch.Tensor]) -> None:
+    def set_local_state(new_states: Iterable[torch.Tensor]) -> None:
         # A list from a machine with fewer GPUs has none for this rank.
-        for state in itertools.islice(new_states, _get_own_index(), _get_own_index() + 1):
+        for state in itertools.islice(new_states, _get_local_index(), _get_local_index() + 1):
             cuda.set_rng_state(state)
 
     for module in (cuda, cuda.random):
         replace(REAL_GPU, module, "get_rng_state_all", list_states)
-        replace(REAL_GPU, module, "set_rng_state_all", set_own_state)
+        replace(REAL_GPU, module, "set_rng_state_all", set_local_state)
 
 
 def _serve_script(

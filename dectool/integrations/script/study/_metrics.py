@@ -381,9 +381,9 @@ def _order(series: _Series) -> tuple[object, ...]:
     )
     # In most steps, it was printed with several different values.
     is_ambiguous = 2 * len(series.rivals) > len(series.pairs)
-    doubts = series.last.is_partial, series.is_timed, is_ambiguous
+    caveats = series.last.is_partial, series.is_timed, is_ambiguous
     origin = _output_parser.is_training(series.label), not is_held_out
-    return *origin, *doubts, *_output_parser.order_by_name(series.label)
+    return *origin, *caveats, *_output_parser.order_by_name(series.label)
 
 
 def _look_up(key: str, by_key: Mapping[str, _Series]) -> _Series | None:

@@ -197,7 +197,7 @@ class ScriptRunner(Trainable):
     ) -> Options:
         """Return the options of one run, with the placeholders in its arguments filled in."""
         args = []
-        # The places of the user's code and data, in which reads and writes are recorded.
+        # The directories of the user's code and data, in which reads and writes are recorded.
         roots = [str(self.origin), os.path.dirname(self.options.target)]
         for text in self.options.args:
             # Split off a leading "--name=", since the value may be a path.
@@ -299,7 +299,7 @@ def _store_timing(
     the regular expressions that locate times in the script's output.
     """
     # By rank, its tape: the record of its costs. A reading says what a rank has done with the time;
-    # its obstacle rules out another timing, and its doubt may do so.
+    # its obstacle rules out another timing, and its warning may do so.
     tapes = {}
     readings = [observed.readings for observed in ranks if observed and observed.readings]
     for reading in readings:
@@ -309,13 +309,13 @@ def _store_timing(
             tapes[rank] = observed.log.tape
             if observed.log.tape is None:
                 log.refuse("its ranks have kept no record of their costs")
-    doubt = next((reading.doubt for reading in readings if reading.doubt), "")
+    warning = next((reading.doubt for reading in readings if reading.doubt), "")
     # A rank lets the others catch up before it uses a store, and in a sleep. A sleep has already
-    # raised a doubt, so without one it was a store.
-    if log.takes_turns and not doubt:
+    # raised a warning, so without one it was a store.
+    if log.takes_turns and not warning:
         log.refuse("the script uses a store")
     printed = dict.fromkeys((pattern for reading in readings for pattern in reading.printed), True)
-    return {**store_timing(log, tapes, settings, doubt), "printed": printed}
+    return {**store_timing(log, tapes, settings, warning), "printed": printed}
 
 
 def _is_older(path: str, moment: float) -> bool:

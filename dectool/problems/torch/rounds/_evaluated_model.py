@@ -1,8 +1,9 @@
-"""The model that a record of a ``TorchAlgorithm`` judges: x, and what the ranks hold besides.
+"""The model that a record of a ``TorchAlgorithm`` evaluates: x, and what the ranks hold besides.
 
-A rank's *extras* are the fields "buffers", "layers" and "kinds" of its state. The judged model has
-each buffer and attribute on which the judged ranks agree. If they agree on the parameters and on
-all buffers, as a ``measured_rank`` does with itself, "accuracy" also uses their running statistics.
+A rank's *extras* are the fields "buffers", "layers" and "kinds" of its state. The evaluated model
+has each buffer and attribute on which the evaluated ranks agree. If they agree on the parameters
+and on all buffers, as a ``measured_rank`` does with itself, "accuracy" also uses their running
+statistics.
 """
 
 from __future__ import annotations
@@ -51,12 +52,12 @@ class ModelJudge:
         """Return the extras in a state."""
         return {name: state[name] for name in EXTRAS if name in state}
 
-    def compare(self, first: Extras, own: Extras, point: Any, x: Any) -> list[bool]:
+    def compare(self, first: Extras, rank_extras: Extras, point: Any, x: Any) -> list[bool]:
         """Return whether a rank shares each entry of the first rank's extras, and lastly a point.
 
         The point matters only if there are entries, and the rank shares all buffers.
         """
-        entries = _list_entries(own)
+        entries = _list_entries(rank_extras)
         shared = {
             name: _are_close(value, entries.get(name))
             for name, value in _list_entries(first).items()
@@ -67,10 +68,12 @@ class ModelJudge:
     def choose(self, extras: Sequence[Extras], X: Any) -> JudgedModel | None:
         """Return the model of some ranks, given their extras and their iterates."""
         if is_device_array(X):
-            flags = np.all([self.compare(extras[0], own, None, None) for own in extras], axis=0)
+            flags = np.all([self.compare(extras[0], other, None, None) for other in extras], axis=0)
             return self.create(extras[0], [*flags[:-1], flags[-1] and _are_rows_close(X)])
         point = next(iter(X))
-        rows = [self.compare(extras[0], own, point, x) for own, x in zip(extras, X, strict=True)]
+        rows = [
+            self.compare(extras[0], other, point, x) for other, x in zip(extras, X, strict=True)
+        ]
         return self.create(extras[0], np.all(rows, axis=0))
 
     def choose_last(self, state: Mapping[str, Any], ranks: Sequence[int]) -> JudgedModel | None:
@@ -79,7 +82,7 @@ class ModelJudge:
         return self.choose(extras, [state["x"][rank] for rank in ranks])
 
     def create(self, first: Extras, are_shared: Any) -> JudgedModel | None:
-        """Return the model, given the results of :meth:`compare` that hold for all judged ranks."""
+        """Return the model, given the :meth:`compare` results that all evaluated ranks share."""
         names = [*_list_entries(first)]
         if first is None or not names:
             return None
@@ -90,13 +93,13 @@ class ModelJudge:
 
 @final
 class JudgedModel:
-    """The buffers and attributes of the model that one record judges.
+    """The buffers and attributes of the model that one record evaluates.
 
     Args:
         judge: That of the run.
-        extras: Those of the first judged rank.
+        extras: Those of the first evaluated rank.
         differing: The entries that other ranks do not share.
-        is_one: Whether all judged ranks have this model.
+        is_one: Whether all evaluated ranks have this model.
 
     Attributes:
         differing: As given.
@@ -125,9 +128,9 @@ class JudgedModel:
         if self.has_changes:  # its hooks may apply them
             with seed_globals(0, "evaluation"):
                 self._algorithm.at(0).configure_optimizer(replica.model)
-        found: dict[int, tuple[str, Any]] = {}
-        find_objects(MODEL, replica.model, found)
-        owners = dict(found.values())
+        objects: dict[int, tuple[str, Any]] = {}
+        find_objects(MODEL, replica.model, objects)
+        owners = dict(objects.values())
         for name, value in self._decode(copies.forward.device).items():
             owner, key = name
             is_shared = name not in self.differing

@@ -46,32 +46,34 @@ class BatchReader:
         """Return the next minibatch of the run's sampler."""
         grad = self.grad
         (shard,) = self.network._find_shards(grad._rows).tolist()
-        places = grad.sample().indices
-        return self.read(shard, grad.samples, np.arange(grad.samples) if places is None else places)
+        indices = grad.sample().indices
+        return self.read(
+            shard, grad.samples, np.arange(grad.samples) if indices is None else indices
+        )
 
-    def read(self, shard: int, samples: int, places: IndexArray) -> Any:
+    def read(self, shard: int, samples: int, indices: IndexArray) -> Any:
         """Return the batch at some positions in a shard, which has a number of samples."""
-        seed = self._count(samples, places)
-        batch = self.network._data.read_batch(self._like, self._keep(shard), shard, places, seed)
+        seed = self._count(samples, indices)
+        batch = self.network._data.read_batch(self._like, self._keep(shard), shard, indices, seed)
         return copy_batch(batch, self._device)
 
     def read_epoch(self, shard: int, samples: int, parts: list[IndexArray]) -> Iterator[Any]:
         """Yield the result of :meth:`read` for each part; their indices go to a GPU in one copy."""
         data = self.network._data
         if self._like is None or not parts or not data.has_columns(shard):
-            yield from (self.read(shard, samples, places) for places in parts)
+            yield from (self.read(shard, samples, indices) for indices in parts)
             return
         shards = np.full(len(parts), shard)
         batches = data.read_batches(self._like, self._keep(shard), shards, parts, seeds=())
-        for places, batch in zip(parts, batches, strict=True):
-            self._count(samples, places)
+        for indices, batch in zip(parts, batches, strict=True):
+            self._count(samples, indices)
             yield copy_batch(batch, self._device)
 
-    def _count(self, samples: int, places: IndexArray) -> int:
+    def _count(self, samples: int, indices: IndexArray) -> int:
         """Count a batch as a gradient, and return its seed."""
         grad = self.grad
-        is_whole = grad.batch_size is None and len(places) == samples
-        grad._charge_points(1, None if is_whole else len(places), samples=samples)
+        is_whole = grad.batch_size is None and len(indices) == samples
+        grad._charge_points(1, None if is_whole else len(indices), samples=samples)
         return self.draw_seed()
 
     def _keep(self, shard: int) -> IndexArray:
@@ -119,11 +121,11 @@ class Samples(Dataset[Any]):
         return tuple(batch) if isinstance(batch, list) else batch
 
     def __getitems__(self, indices: Sequence[int]) -> list[Any]:
-        places = np.array([range(self._count)[operator.index(index)] for index in indices])
+        positions = np.array([range(self._count)[operator.index(index)] for index in indices])
         # As a random transform would, it draws from the generator of its rank or worker.
         is_random = self._data.is_read_anew(self._shard)
         seed = int(torch.randint(1 << 32, (), device="cpu")) if is_random else 0
-        samples: list[Any] = self._data.list_samples(self._shard, places, seed)
+        samples: list[Any] = self._data.list_samples(self._shard, positions, seed)
         return samples
 
 
