@@ -4,6 +4,7 @@ import re
 from pathlib import Path
 
 import dectool
+from docs._ext.moved_pages import MOVED_SECTIONS
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -30,6 +31,16 @@ def test_the_sidebar_has_every_page_once():
     pages = {page.stem for page in (ROOT / "docs").glob("*.md")} - {"index"}
     pages |= {f"reference/{page.stem}" for page in (ROOT / "docs/reference").glob("*.md")}
     assert sorted(listed) == sorted(pages), "add or remove a page in docs/index.md"
+
+
+def test_moved_sections_are_on_their_new_pages():
+    def list_anchors(page):
+        titles = re.findall(r"^#+ (.+)", read(f"docs/{page}.md"), re.MULTILINE)
+        return {title.lower().replace(" ", "-") for title in titles}
+
+    for old, pages in MOVED_SECTIONS.items():
+        for new, anchors in pages.items():
+            assert set(anchors) <= list_anchors(new) - list_anchors(old)
 
 
 def test_troubleshooting_quotes_messages_of_the_source():
