@@ -40,7 +40,8 @@ def test_moved_sections_are_on_their_new_pages():
 
     for old, pages in MOVED_SECTIONS.items():
         for new, anchors in pages.items():
-            assert set(anchors) <= list_anchors(new) - list_anchors(old)
+            sections = set(anchors) - {Path(new).name}  # that one has become the whole page
+            assert sections <= list_anchors(new) - list_anchors(old)
 
 
 def test_troubleshooting_quotes_messages_of_the_source():
