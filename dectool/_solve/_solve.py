@@ -73,8 +73,8 @@ def solve(
 
     Most runs need only ``topology`` and ``steps``. Add ``batch_size`` for stochastic gradients,
     ``network`` and ``compute`` for simulated time, or ``backend="mpi"`` for real processes.
-    :doc:`/reference/solve` has the formula of each recorded column, and the details of the
-    arguments.
+    :doc:`/reference/solve` has the formula of each recorded column, and the general rules; see
+    also :doc:`/reference/checkpoints` and :doc:`/reference/timed_runs`.
 
     Example:
         >>> import dectool
