@@ -50,9 +50,9 @@ class TopK(WithPlaces):
 
     k: int | float
 
-    # Five passes are an upper bound, since four skip most elements. Scattering costs more than its
-    # bytes; that factor gives the measured time of "topk:0.01" on an H200.
-    _kernel_info = KernelInfo("topk:1", traffic=(5.0, 1.8), launches=(10, 2))
+    # These factors give the measured times of "topk:0.01" on an H200, since selecting and
+    # scattering cost more than their bytes.
+    _kernel_info = KernelInfo("topk:1", traffic=(2.5, 1.8), launches=(10, 2))
 
     def __post_init__(self) -> None:
         """Check k."""

@@ -152,6 +152,11 @@ def test_decompressing_top_k_takes_the_time_measured_on_an_h200():
     assert planned == pytest.approx(measured, rel=0.1)
 
 
+def test_compressing_top_k_takes_the_time_measured_on_an_h200():
+    planned = sim.GPU.preset("h200").codec_time("topk", "compress", 2**29)
+    assert planned == pytest.approx(478e-6, rel=0.1)
+
+
 def test_error_feedback_decompresses_and_subtracts_what_it_sends():
     """Each of two ranks compresses 1.5 MB, decompresses 2.5 MB and adds 2.5 MB."""
 
