@@ -79,7 +79,7 @@ CUDA_TESTS := tests/cuda tests/package/test_torch_compat.py tests/package/test_t
 # The environment for benchmarks on the CUDA stub, which needs Linux.
 STUB := $(if $(filter Linux,$(shell uname -s)),$(CUDA)/.tests)
 WINE_ENV := .venv-wine
-LANGUAGE_MODEL = $(BIN)/python -m dectool compare benchmarks/language_model.py:iid -n 4 --compute constant:10ms --control \
+LANGUAGE_MODEL = $(BIN)/python -m dectool compare benchmarks/training/language_model.py:iid -n 4 --compute constant:10ms --control \
   --strategy ddp --strategy ddp:compressor=minmax8 --strategy awc@one_peer_exponential \
   --strategy localsgd:30 --strategy 'diloco:30,lr={outer}' --sweep lr=0.003,0.01 --sweep outer=0.4,0.7
 # Every rank imports dectool; cached bytecode saves a third of its start-up time.
@@ -187,83 +187,83 @@ pages: $(VENV)/.dev  ## store the manual's figures and generated tables; PAGES=d
 # gpu_model, which the manual cites too, needs a file of measurements that is not in the repository.
 bench: $(VENV)/.dev $(STUB)  ## the benchmarks that the manual cites, against baselines on the same machine
 	$(BIN)/python -m benchmarks.survey
-	$(BIN)/python -m benchmarks.paper_sizes
-	$(BIN)/python -m benchmarks.natural_steps
-	$(BIN)/python -m benchmarks.asynchronous
-	$(BIN)/python -m benchmarks.own_methods
-	$(BIN)/python -m benchmarks.imperfect
-	$(BIN)/python -m benchmarks.trials
-	$(BIN)/python -m benchmarks.unrolled
-	$(BIN)/python -m benchmarks.derivatives_hvp
-	$(BIN)/python -m benchmarks.stacked
-	$(BIN)/python -m benchmarks.simulation
-	$(BIN)/python -m benchmarks.fabric
-	$(BIN)/python -m benchmarks.local_epochs
-	$(BIN)/python -m benchmarks.cluster_memory
-	$(BIN)/python -m benchmarks.cluster memory
-	$(BIN)/python -m benchmarks.records
-	$(BIN)/python -m benchmarks.predictions
-	$(BIN)/python -m benchmarks.random_graphs
-	$(BIN)/python -m benchmarks.proofs
-	$(BIN)/python -m benchmarks.bounds
-	$(BIN)/python -m benchmarks.own_memory
-	$(BIN)/python -m benchmarks.paired
-	$(BIN)/python -m benchmarks.training_hosts
-	$(BIN)/python -m benchmarks.training
+	$(BIN)/python -m benchmarks.survey.paper_sizes
+	$(BIN)/python -m benchmarks.survey.natural_steps
+	$(BIN)/python -m benchmarks.simulation.asynchronous
+	$(BIN)/python -m benchmarks.survey.own_methods
+	$(BIN)/python -m benchmarks.simulation.imperfect
+	$(BIN)/python -m benchmarks.simulation.trials
+	$(BIN)/python -m benchmarks.simulation.unrolled
+	$(BIN)/python -m benchmarks.simulation.derivatives_hvp
+	$(BIN)/python -m benchmarks.survey.stacked
+	$(BIN)/python -m benchmarks.simulation.messages
+	$(BIN)/python -m benchmarks.simulation.fabric
+	$(BIN)/python -m benchmarks.simulation.local_epochs
+	$(BIN)/python -m benchmarks.simulation.cluster_memory
+	$(BIN)/python -m benchmarks.simulation.cluster memory
+	$(BIN)/python -m benchmarks.simulation.records
+	$(BIN)/python -m benchmarks.theory.predictions
+	$(BIN)/python -m benchmarks.theory.random_graphs
+	$(BIN)/python -m benchmarks.theory.proofs
+	$(BIN)/python -m benchmarks.theory.bounds
+	$(BIN)/python -m benchmarks.training.own_memory
+	$(BIN)/python -m benchmarks.training.launchers
+	$(BIN)/python -m benchmarks.training.slow_links
+	$(BIN)/python -m benchmarks.training.step_times
 	$(LANGUAGE_MODEL) --network ethernet:100Mbps --steps 720 --equal time
 	$(LANGUAGE_MODEL) --network ethernet:100Gbps --steps 3000 --equal steps
-	$(BIN)/python -m benchmarks.calibration
-	$(BIN)/python -m benchmarks.reproductions
-	$(BIN)/python -m benchmarks.fidelity
-	$(if $(STUB),$(CUDA)/bin/python -m benchmarks.host_time)
+	$(BIN)/python -m benchmarks.predictions.calibration
+	$(BIN)/python -m benchmarks.published.reproductions
+	$(BIN)/python -m benchmarks.predictions.fidelity
+	$(if $(STUB),$(CUDA)/bin/python -m benchmarks.cuda_stub.host_time)
 
 # training_steps needs such a file too. files includes sparse.
 bench-all: bench etcd  ## those, and all other benchmarks
-	$(BIN)/python -m benchmarks.shards
-	$(BIN)/python -m benchmarks.operations
-	$(BIN)/python -m benchmarks.own_loops
-	$(BIN)/python -m benchmarks.asynchronous_mpi
-	$(BIN)/python -m benchmarks.saved_proofs
-	$(BIN)/python -m benchmarks.networks
-	$(BIN)/python -m benchmarks.resnet
-	$(BIN)/python -m benchmarks.lora
-	$(BIN)/python -m benchmarks.compressors
-	$(BIN)/python -m benchmarks.mpi
-	$(BIN)/python -m benchmarks.bare
-	$(BIN)/python -m benchmarks.collectives
-	$(BIN)/python -m benchmarks.windows
-	$(BIN)/python -m benchmarks.compat
-	$(BIN)/python -m benchmarks.stragglers
-	$(BIN)/python -m benchmarks.churn
-	$(BIN)/python -m benchmarks.cluster time
-	$(BIN)/python -m benchmarks.hosts
-	$(BIN)/python -m benchmarks.bulk
-	$(BIN)/python -m benchmarks.elastic
-	$(BIN)/python -m benchmarks.failures
-	$(BIN)/python -m benchmarks.rejoin
-	$(BIN)/python -m benchmarks.clouds
-	$(BIN)/python -m benchmarks.chaos
-	$(BIN)/python -m benchmarks.outer_noise
-	$(BIN)/python -m benchmarks.ablation
-	$(BIN)/python -m benchmarks.scripts
-	$(BIN)/python -m benchmarks.script_clock
-	$(BIN)/python -m benchmarks.script_startup
-	$(BIN)/python -m benchmarks.script_startup --mpi
-	$(BIN)/python -m benchmarks.script_cores
-	$(BIN)/python -m benchmarks.script_cores --memory
-	$(BIN)/python -m benchmarks.memory
-	$(BIN)/python -m benchmarks.rehearsal
-	$(BIN)/python -m benchmarks.bandwidths
-	$(BIN)/python -m benchmarks.planning
-	$(BIN)/python -m benchmarks.verdicts
-	$(BIN)/python -m benchmarks.predictions --oracle
-	$(BIN)/python -m benchmarks.random_graphs coverage
-	$(BIN)/python -m benchmarks.switching
-	$(BIN)/python -m benchmarks.study_hosts
-	$(BIN)/python -m benchmarks.job_array
-	$(BIN)/python -m benchmarks.files
-	$(if $(STUB),$(CUDA)/bin/python -m benchmarks.device_solve)
-	$(if $(STUB),$(CUDA)/bin/python -m benchmarks.offload)
+	$(BIN)/python -m benchmarks.simulation.shards
+	$(BIN)/python -m benchmarks.survey.operations
+	$(BIN)/python -m benchmarks.simulation.own_loops
+	$(BIN)/python -m benchmarks.simulation.asynchronous_mpi
+	$(BIN)/python -m benchmarks.theory.saved_proofs
+	$(BIN)/python -m benchmarks.simulation.networks
+	$(BIN)/python -m benchmarks.simulation.resnet
+	$(BIN)/python -m benchmarks.simulation.lora
+	$(BIN)/python -m benchmarks.communication.compressors
+	$(BIN)/python -m benchmarks.communication.mpi
+	$(BIN)/python -m benchmarks.communication.bare
+	$(BIN)/python -m benchmarks.communication.collectives
+	$(BIN)/python -m benchmarks.communication.windows
+	$(BIN)/python -m benchmarks.communication.compat
+	$(BIN)/python -m benchmarks.communication.stragglers
+	$(BIN)/python -m benchmarks.simulation.churn
+	$(BIN)/python -m benchmarks.simulation.cluster time
+	$(BIN)/python -m benchmarks.communication.hosts
+	$(BIN)/python -m benchmarks.communication.bulk
+	$(BIN)/python -m benchmarks.elastic.throughput
+	$(BIN)/python -m benchmarks.elastic.failures
+	$(BIN)/python -m benchmarks.elastic.rejoin
+	$(BIN)/python -m benchmarks.elastic.clouds
+	$(BIN)/python -m benchmarks.elastic.chaos
+	$(BIN)/python -m benchmarks.training.outer_noise
+	$(BIN)/python -m benchmarks.training.ablation
+	$(BIN)/python -m benchmarks.training.scripts
+	$(BIN)/python -m benchmarks.predictions.script_clock
+	$(BIN)/python -m benchmarks.training.script_startup
+	$(BIN)/python -m benchmarks.training.script_startup --mpi
+	$(BIN)/python -m benchmarks.simulation.script_cores
+	$(BIN)/python -m benchmarks.simulation.script_cores --memory
+	$(BIN)/python -m benchmarks.training.memory
+	$(BIN)/python -m benchmarks.simulation.rehearsal
+	$(BIN)/python -m benchmarks.published.bandwidths
+	$(BIN)/python -m benchmarks.simulation.planning
+	$(BIN)/python -m benchmarks.theory.verdicts
+	$(BIN)/python -m benchmarks.theory.predictions --oracle
+	$(BIN)/python -m benchmarks.theory.random_graphs coverage
+	$(BIN)/python -m benchmarks.predictions.switching
+	$(BIN)/python -m benchmarks.predictions.study_hosts
+	$(BIN)/python -m benchmarks.simulation.job_array
+	$(BIN)/python -m benchmarks.simulation.files
+	$(if $(STUB),$(CUDA)/bin/python -m benchmarks.cuda_stub.device_solve)
+	$(if $(STUB),$(CUDA)/bin/python -m benchmarks.cuda_stub.offload)
 
 # Installs nothing: the packages must match the machine's GPU driver.
 gpu:  ## tests and measurements on a GPU, in the current Python environment
@@ -271,9 +271,9 @@ gpu:  ## tests and measurements on a GPU, in the current Python environment
 	$(PYTHON) -m pytest -c tests/gpu/pytest.ini --rootdir . --confcutdir tests/gpu \
 	  $$($(PYTHON) -c 'import xdist; print("-n 6 --dist loadgroup")' 2> /dev/null) \
 	  --import-mode=importlib tests/gpu; status=$$?; \
-	$(PYTHON) -m benchmarks.gpu --json benchmarks/results/gpu.json && \
-	$(PYTHON) -m benchmarks.gpu_simulation --json benchmarks/results/gpu_simulation.json && \
-	$(PYTHON) -m benchmarks.gpu_training --json benchmarks/results/gpu_training.json && exit $$status
+	$(PYTHON) -m benchmarks.gpu.operations --json benchmarks/results/gpu.json && \
+	$(PYTHON) -m benchmarks.gpu.simulation --json benchmarks/results/gpu_simulation.json && \
+	$(PYTHON) -m benchmarks.gpu.training --json benchmarks/results/gpu_training.json && exit $$status
 
 clean:  ## remove .venv, .venv-openmpi and everything that a target writes
 	rm -rf .venv .venv-openmpi $(UV_ENV) $(OLDEST) $(NEWEST) $(CUDA) $(WINE_ENV) build dist *.egg-info docs/_build docs/api/generated docs/gallery \

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 import dectool
-from benchmarks.asynchronous_mpi import create_case
+from benchmarks.simulation.asynchronous_mpi import create_case
 from dectool import problems, sim, topology
 from dectool.algorithms import Algorithm, State
 from dectool.errors import DeadlockError

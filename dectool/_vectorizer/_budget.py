@@ -1,7 +1,7 @@
 """Decides whether a run gains from groups, by counts, so that it always takes the same path.
 
 The unit is the time that lockstep spends on one call of one rank. The constants come from
-``benchmarks.natural_steps``.
+``benchmarks.survey.natural_steps``.
 """
 
 from __future__ import annotations

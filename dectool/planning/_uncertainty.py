@@ -29,7 +29,7 @@ class Errors(NamedTuple):
 
 MODELED = Errors(0.8, 1.35, "published steps, planned from the name of their GPU")
 CARRIED = Errors(0.85, 1.18, "published steps, planned from another step of the same code")
-"""Both are printed by ``benchmarks.training_steps``."""
+"""Both are printed by ``benchmarks.gpu_model.training_steps``."""
 
 MEASURED = Errors(0.97, 1.05, "assumed for a step that was measured as planned")
 PART_OF_NODE = MODELED._replace(

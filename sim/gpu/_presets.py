@@ -111,7 +111,10 @@ _OTHERS = {
 """Those fractions for the remaining GPUs, and their source."""
 
 SHAPES = 0.77
-"""Rate of a model's products relative to the best one; fitted by ``benchmarks.training_steps``."""
+"""Rate of a model's products relative to the best one.
+
+It is fitted by ``benchmarks.gpu_model.training_steps``.
+"""
 
 NAMES = tuple(_TABLE)
 

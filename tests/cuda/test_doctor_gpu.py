@@ -91,7 +91,7 @@ def test_checks_continue_after_a_sticky_error_and_a_crash(doctor):
 @pytest.mark.nightly
 def test_the_benchmark_and_rounds_on_another_gpu_need_no_mpi(stub_env):
     code = """
-from benchmarks import gpu
+from benchmarks.gpu import operations as gpu
 gpu.CHECKS = gpu.CHECKS[:2]
 assert [row.case.split(", ")[-1] for row in gpu.solves()] == ["ms", "MiB"]
 from tests.problems import models, rounds

@@ -11,7 +11,7 @@ import pytest
 import torch
 
 import dectool
-from benchmarks import device_solve
+from benchmarks.cuda_stub import device_solve
 from dectool import algorithms, optim, problems, topology
 from dectool.errors import ArgumentError
 from examples.solve_on_gpus import Tracking, create_problem

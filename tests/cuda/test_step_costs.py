@@ -6,7 +6,7 @@ import pytest
 import torch
 
 import dectool
-from benchmarks.host_time import WAYS, Model, measure, start_ranks
+from benchmarks.cuda_stub.host_time import WAYS, Model, measure, start_ranks
 from dectool import optim
 from dectool.optim._engine._launch_counts import COUNTERS
 

@@ -4,7 +4,7 @@ from contextlib import nullcontext
 
 import pytest
 
-from benchmarks.asynchronous_mpi import CASES
+from benchmarks.simulation.asynchronous_mpi import CASES
 from dectool.errors import AdviceWarning
 from tests import timed_processes as facts
 

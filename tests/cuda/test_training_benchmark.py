@@ -1,4 +1,4 @@
-"""``benchmarks.gpu_training`` compares like with like."""
+"""``benchmarks.gpu.training`` compares like with like."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from benchmarks import gpu_training
+from benchmarks.gpu import training as gpu_training
 from tests.cuda.checks import own_gpu
 
 pytestmark = [pytest.mark.cuda_build, pytest.mark.nightly]

@@ -1,4 +1,4 @@
-"""A short run of ``benchmarks.chaos``: random kills, freezes and partitions, with a real etcd."""
+"""A short run of ``benchmarks.elastic.chaos``: kills, freezes and partitions, with a real etcd."""
 
 from __future__ import annotations
 
@@ -20,7 +20,14 @@ pytestmark = [
 def test_random_faults_cause_no_hang_and_no_disagreement(tmp_path):
     file = tmp_path / "found.json"
     # In another process, since it forks.
-    command = [sys.executable, "-m", "benchmarks.chaos", "--seconds=8", "--hosts=3", "--seeds=1"]
+    command = [
+        sys.executable,
+        "-m",
+        "benchmarks.elastic.chaos",
+        "--seconds=8",
+        "--hosts=3",
+        "--seeds=1",
+    ]
     command += [f"--json={file}", "--seed=66"]  # its first round: kill, freeze and partition
     done = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 import dectool
-from benchmarks._lab import Lab, why_no_lab
+from benchmarks._harness.emulated_hosts import Lab, why_no_lab
 
 
 @pytest.fixture(scope="session")

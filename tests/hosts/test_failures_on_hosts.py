@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 import dectool
-from benchmarks._lab import Lab
+from benchmarks._harness.emulated_hosts import Lab
 from dectool.errors import ArgumentError, BackendError, DeadlockError
 
 pytestmark = pytest.mark.slow

@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 import dectool
-from benchmarks._lab import Lab
-from benchmarks._sites import launch, open_sites
+from benchmarks._harness.emulated_hosts import Lab
+from benchmarks.elastic._sites import launch, open_sites
 from dectool.backends.elastic._launcher import Launcher
 from dectool.errors import BackendError
 

@@ -15,7 +15,7 @@ import pytest
 from typer.testing import CliRunner
 
 import dectool
-from benchmarks._lab import Lab
+from benchmarks._harness.emulated_hosts import Lab
 from dectool import topology
 from dectool.cli._app import app
 from tests.backends.listeners import list_listeners

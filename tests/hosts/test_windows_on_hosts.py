@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import dectool
-from benchmarks._lab import Lab
+from benchmarks._harness.emulated_hosts import Lab
 from dectool import topology
 from dectool.testing import assert_same_bits
 from tests.mpi.test_windows import lines, sequence

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 import dectool
-from benchmarks.asynchronous_mpi import CASES
+from benchmarks.simulation.asynchronous_mpi import CASES
 from dectool.errors import DeadlockError
 from tests import timed_processes as facts
 from tests.on_processes import load_own

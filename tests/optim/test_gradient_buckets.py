@@ -5,7 +5,7 @@ import contextlib
 import pytest
 import torch
 
-from benchmarks import bandwidths
+from benchmarks.published import bandwidths
 from dectool import optim, sim, topology
 from dectool.errors import UnsupportedOperation
 from tests.optim.networks import N, flat, run, samples, wrapped

@@ -272,7 +272,7 @@ def test_measuring_a_simulated_cluster_recovers_it() -> None:
 @pytest.mark.nightly
 def test_public_logs_meet_the_goal_at_held_out_sizes(capsys: pytest.CaptureFixture[str]) -> None:
     pytest.importorskip("torch")
-    from benchmarks import calibration
+    from benchmarks.predictions import calibration
 
     assert calibration.main([]) == 0
     assert "median of 106 sizes" in capsys.readouterr().out

@@ -357,7 +357,7 @@ def test_invalid_arguments(options, message):
 @pytest.mark.parametrize(("cost", "count"), [("launch", 72), ("host", 70)])
 def test_a_plan_charges_the_launches_of_compression(cost, count):
     """The stub counts 70 on any number of ranks; a simulated GPU also sums the flags twice."""
-    from benchmarks.host_time import Model
+    from benchmarks.cuda_stub.host_time import Model
 
     free = sim.GPU(
         "free", {"float32": 1e30}, 1e30, 1e30, launch=0, host=0, jitter=0, interference=0

@@ -1,4 +1,4 @@
-"""Published results that the planner predicts; ``benchmarks.reproductions`` has all of them."""
+"""Published results that the planner predicts; ``benchmarks.published`` has all of them."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import pytest
 
 pytest.importorskip("torch", reason="needs the extra torch")
 
-from benchmarks import _published as published, _slow_links, reproductions
+from benchmarks.published import _measurements as published, _slow_links, reproductions
 
 
 def test_orderings_count_clear_differences_and_ties():

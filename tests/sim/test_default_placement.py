@@ -10,7 +10,7 @@ import scipy.special
 import torch
 
 import dectool
-from benchmarks.device_solve import create_solve
+from benchmarks.cuda_stub.device_solve import create_solve
 from dectool import algorithms, metrics, problems, sim, topology
 from dectool._device_arrays import _device, _host_views
 from dectool._device_arrays._placement import current_device

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 import dectool
-from benchmarks.device_solve import create_solve
+from benchmarks.cuda_stub.device_solve import create_solve
 from dectool import algorithms, compression, problems, sim, topology
 from dectool._device_arrays import _device, _host_views
 from dectool._vectorizer import _spot_check

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import dectool
-from benchmarks.asynchronous import count_calls
+from benchmarks.simulation.asynchronous import count_calls
 from dectool import algorithms, errors, problems, sim, topology
 from dectool.algorithms import Algorithm, State
 from dectool.algorithms._states import snapshot

@@ -8,7 +8,7 @@ import pytest
 import scipy.linalg
 
 import dectool
-from benchmarks.predictions import judge, list_settings, without_matrices
+from benchmarks.theory.predictions import judge, list_settings, without_matrices
 from dectool import algorithms, problems, theory, topology
 from dectool.algorithms import State
 from dectool.errors import ArgumentError

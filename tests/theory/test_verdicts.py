@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 
 import dectool
-from benchmarks import verdicts
+from benchmarks.theory import verdicts
 from dectool import algorithms, problems, theory, topology
 from dectool.errors import ArgumentError
 from tests.theory.q8 import QUADRATIC, RING

@@ -4,7 +4,7 @@
    Readers sum the chunks that are complete while the owner writes the next ones.
 
    At 1 and 4 MiB this takes 1.05 to 1.25 times as long as the same in C with nothing around it
-   (benchmarks/bare.c). That takes 1.3 to 1.5 times as long as copying as many bytes, if the cores
+   (benchmarks/communication/bare.c). That takes 1.3 to 1.5 times as long as copying as many bytes, if the cores
    share a cache; else 1.7 to 1.9 times on two ranks, and 1.7 to 2.4 times on four that share two
    cores. A copy has an advantage: it stays in the caches of one core.
 

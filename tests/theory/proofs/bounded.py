@@ -14,7 +14,7 @@ from dataclasses import dataclass
 import numpy as np
 
 import dectool
-from benchmarks.bounds import read_constants
+from benchmarks.theory.bounds import read_constants
 from dectool import problems, theory, topology
 from dectool.algorithms import Algorithm, State
 from tests.theory.proofs.drawn import DIM, Draw

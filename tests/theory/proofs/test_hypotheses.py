@@ -5,7 +5,7 @@ import pickle
 import numpy as np
 import pytest
 
-from benchmarks.bounds import read_constants
+from benchmarks.theory.bounds import read_constants
 from dectool import algorithms, compression, problems, theory, topology
 from dectool.errors import AdviceWarning, ArgumentError, ArgumentTypeError
 from tests.theory.proofs.test_saved import nightly

@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 
 import dectool
-from benchmarks.proofs import Delayed, ProximalDiffusion, build_problem
+from benchmarks.theory.proofs import Delayed, ProximalDiffusion, build_problem
 from dectool import algorithms, compression, problems, theory, topology
 from dectool.algorithms import Algorithm, State
 from dectool.errors import UnsupportedOperation

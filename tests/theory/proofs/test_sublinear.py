@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from benchmarks.bounds import read_constants
+from benchmarks.theory.bounds import read_constants
 from dectool import algorithms, compression, problems, theory, topology
 from dectool.algorithms import Algorithm, State
 from dectool.errors import ArgumentError

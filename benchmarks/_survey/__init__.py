@@ -1,1 +1,0 @@
-"""The rows of ``benchmarks.survey``, by subject."""

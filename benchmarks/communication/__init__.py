@@ -1,0 +1,1 @@
+"""Operations and compressors on real processes, against mpi4py and Gloo."""

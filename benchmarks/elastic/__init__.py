@@ -1,0 +1,1 @@
+"""Throughput of the elastic backend, and the cost of failures."""

@@ -1,0 +1,1 @@
+"""Kernels, simulations and training steps on a real GPU."""

@@ -1,0 +1,1 @@
+"""The simulated GPU against files of measured training steps."""

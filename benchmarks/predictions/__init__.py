@@ -1,0 +1,1 @@
+"""Errors of the simulator, of calibration and of verdicts, against real runs."""

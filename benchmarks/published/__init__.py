@@ -1,0 +1,1 @@
+"""Plans against the results that others have published for GPU clusters."""

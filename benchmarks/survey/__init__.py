@@ -1,0 +1,1 @@
+"""The features of dectool against what a user would write instead."""

@@ -1,0 +1,1 @@
+"""Cost, coverage and tightness of predicted and proved rates."""

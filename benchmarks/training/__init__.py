@@ -1,0 +1,1 @@
+"""Step time, final loss and memory of the training strategies."""
