@@ -26,7 +26,7 @@ from rich.table import Table
 
 import dectool
 from benchmarks._harness.tables import compare, show
-from benchmarks.survey._own_methods import METHODS
+from benchmarks.survey._published_methods import METHODS
 from dectool import algorithms, problems, sim, topology
 from examples.solve_on_gpus import Tracking
 from tests.clusters import import_module

@@ -1,11 +1,15 @@
-"""CPU time and memory of each feature, at two sizes, against what a user would write instead.
+"""CPU time and memory of each feature, against what a user would write instead.
 
-Words select the rows whose names contain one of them. ``--against COMMIT`` adds the ratios of an
-earlier version; it needs a Git checkout. ``--markdown FILE`` writes the table of the manual.
+    python -m benchmarks.survey [WORD ...] [--against COMMIT] [--all-sizes]
 
-Each row runs in a forked process, after all imports and with one thread. Its two sides alternate,
+Words select the rows whose names contain one of them, such as ``paper``, ``natural``, ``published``
+or ``ridge``. The module of each subject describes its cases and their baselines.
+
+Each row runs in a forked process, after its imports and with one thread. Its two sides alternate,
 and the least measurement of each counts. Where both compute the same numbers, they are compared.
-A call is stopped after 4 CPU seconds, and its ratio is then a lower bound. Needs Linux.
+A call is stopped after a CPU minute, and its ratio is then a lower bound. Needs Linux.
+
+Only the rows that use PyTorch import it, since that slows down steps that run in lockstep.
 """
 
 from __future__ import annotations
@@ -17,10 +21,11 @@ import os
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from itertools import groupby
 from pathlib import Path
+from statistics import median
 
 from benchmarks._harness.commits import ROOT, check_out
 from benchmarks._harness.tables import Row, compare, main
@@ -28,24 +33,31 @@ from benchmarks._harness.tables import Row, compare, main
 GENERAL_GOAL = 5.0
 NOTICEABLE = 100.0
 """The general goal holds for calls that take longer than this [CPU-ms]."""
-MANUAL_ROWS = 30
+REGRESSION = 1.2
+"""A ratio should not grow by more than this factor from an earlier commit."""
 
 
 @dataclass(frozen=True)
 class Result:
     """A feature at one size; ``ours`` and ``rival`` [CPU-ms or MB] are NaN if the row failed."""
 
-    feature: str
-    size: str
+    case: str
     own_goal: float | None
     is_exempt: bool
+    group: str | None = None
+    group_goal: float | None = None
     ours: float = math.nan
     rival: float = math.nan
+    note: str = ""
     is_stopped: bool = False
 
     @property
     def ratio(self) -> float:
         return self.ours / self.rival
+
+    @property
+    def has_failed(self) -> bool:
+        return math.isnan(self.ratio)
 
     @property
     def goal(self) -> float | None:
@@ -54,88 +66,90 @@ class Result:
         return GENERAL_GOAL if self.ours > NOTICEABLE else None
 
     def format_ratio(self) -> str:
-        if math.isnan(self.ratio):
+        if self.has_failed:
             return "failed"
-        digits = 0 if self.ratio >= 10 else 1 if self.ratio >= 0.1 else 2
-        return f"{'>' if self.is_stopped else ''}{self.ratio:,.{digits}f}"
+        return f"{'>' if self.is_stopped else ''}{self.ratio:,.2f}"
 
     def judge(self) -> Row:
-        case = f"{self.feature} ({self.size})"
-        if math.isnan(self.ratio):
-            return Row(f"{case}: failed", 0.0, ok=False)
+        if self.has_failed:
+            return Row(f"{self.case}: failed", 0.0, ok=False)
+        case = f"{self.case}, {self.note}" if self.note else self.case
         row = compare(case, self.ours, self.rival, ratio_at_most=self.goal)
         return replace(row, case=f"{case}: stopped", ok=False) if self.is_stopped else row
 
 
 def measure_version(
-    root: Path, words: Sequence[str], compiled: str, tell: Callable[[str], None]
+    root: Path, arguments: argparse.Namespace, compiled: str, tell: Callable[[str], None]
 ) -> list[Result]:
     """Return the results with the dectool of some folder; ``compiled`` holds all bytecode."""
     env = {"PYTHONPYCACHEPREFIX": compiled, **os.environ, "PYTHONDONTWRITEBYTECODE": ""}
     # Idle threads of BLAS spin, which counts as CPU time.
     env |= {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1", "MPLBACKEND": "Agg"}
-    program = f"import sys; sys.path.insert(0, {str(root)!r}); import dectool; del sys.path[0]; "
-    program += "from benchmarks.survey._measuring import print_results; print_results(sys.argv[1:])"
-    command = [sys.executable, "-c", program, *words]
+    program = [
+        "import sys",
+        f"sys.path.insert(0, {str(root)!r})",
+        "import dectool",
+        "del sys.path[0]",
+        "from benchmarks.survey._measuring import print_results",
+        f"print_results({arguments.words!r}, all_sizes={arguments.all_sizes})",
+    ]
+    command = [sys.executable, "-c", "\n".join(program)]
     results = []
     with subprocess.Popen(command, stdout=subprocess.PIPE, cwd=ROOT, env=env) as process:
         for line in process.stdout or ():
             results.append(Result(**json.loads(line)))
-            tell(results[-1].feature)
+            tell(results[-1].case)
     if process.returncode:
-        raise subprocess.CalledProcessError(process.returncode, command)
+        sys.exit(process.returncode)
     return results
 
 
-def format_markdown(versions: Sequence[Sequence[Result]]) -> str:
-    """Return a table of the features with their own goal or none, and of the worst others.
-
-    A cell has the ratios of all versions, the current one last.
-    """
-    ratios = {
-        row[-1]: " → ".join(map(Result.format_ratio, row)) for row in zip(*versions, strict=True)
-    }
-    features = [[*sizes] for _, sizes in groupby(ratios, lambda result: result.feature)]
-
-    def find_priority(sizes: list[Result]) -> tuple[bool, float]:
-        worst = max((result.ratio for result in sizes if result.ours > NOTICEABLE), default=0.0)
-        return sizes[0].own_goal is not None or sizes[0].is_exempt, worst
-
-    chosen = sorted(features, key=find_priority, reverse=True)[:MANUAL_ROWS]
-    lines = ["| feature; baseline | size | ratio | other size | ratio | goal |", "|---" * 6 + "|"]
-    for first, *others in sorted(chosen, key=features.index):
-        last = others[-1] if others else first
-        goal = first.goal or last.goal
-        cells = [first.feature, first.size, ratios[first], last.size, ratios[last]]
-        lines.append(f"| {' | '.join(cells)} | {f'{goal:g}' if goal else ''} |")
-    return "\n".join(lines) + "\n"
+def summarize_groups(results: Sequence[Result]) -> Iterator[Row]:
+    """Yield the median and the worst ratio of each group of rows."""
+    groups = defaultdict(list)
+    for result in results:
+        if result.group is not None:
+            groups[result.group].append(result)
+    for name, members in groups.items():
+        if any(member.has_failed or member.is_stopped for member in members):
+            yield Row(f"{name}: incomplete", 0.0, ok=False)
+            continue
+        ratios = [member.ratio for member in members]
+        yield compare(f"{name}: median ratio", median(ratios), at_most=members[0].group_goal)
+        yield compare(f"{name}: worst ratio", max(ratios))
 
 
 def measure(
     arguments: argparse.Namespace, tell: Callable[[str], None]
 ) -> tuple[list[Row], list[str]]:
-    versions = []
+    earlier = []
     with tempfile.TemporaryDirectory() as compiled:
         if arguments.against is not None:
             with check_out(arguments.against) as other:
-                versions.append(measure_version(other, arguments.words, compiled, tell))
-        versions.append(measure_version(ROOT, arguments.words, compiled, tell))
-    if arguments.markdown is not None:
-        arguments.markdown.write_text(format_markdown(versions), encoding="utf-8")
-    rows = [result.judge() for result in versions[-1]]
+                earlier = measure_version(other, arguments, compiled, tell)
+        results = measure_version(ROOT, arguments, compiled, tell)
+    rows = [result.judge() for result in results]
     notes = [f"Synchronous calls over {NOTICEABLE:g} ms have the goal {GENERAL_GOAL:g} by default."]
-    if arguments.against is not None:
-        pairs = zip(rows, versions[0], strict=True)
-        rows = [replace(row, earlier=result.format_ratio()) for row, result in pairs]
+    if earlier:
         notes.append(f"The earlier ratios are those of commit {arguments.against}.")
-    return rows, notes
+    for index, old in enumerate(earlier):
+        rows[index] = replace(rows[index], earlier=old.format_ratio())
+        if results[index].ratio > REGRESSION * old.ratio:
+            notes.append(f"Over {REGRESSION:g} times the earlier ratio: {old.case}")
+    return [*rows, *summarize_groups(results)], notes
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("words", metavar="WORD", nargs="*")
-    parser.add_argument("--against", metavar="COMMIT")
-    parser.add_argument("--markdown", metavar="FILE", type=Path)
+    parser.add_argument(
+        "--against", metavar="COMMIT", help="add the ratios of a commit; needs a Git checkout"
+    )
+    parser.add_argument(
+        "--all-sizes", action="store_true", help="add unusual sizes, such as ten times a paper's"
+    )
     main(
         "Features against what a user would write",
         lambda tell: measure(parser.parse_args(), tell),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Iterator
 from functools import partial
+from importlib import import_module
 from typing import Any
 
 import numpy as np
@@ -169,6 +170,12 @@ def token(n: int, hops: int, *, waits: bool) -> Pair:
     return Pair(ours, loop)
 
 
+def token_beside_pytorch(n: int, hops: int) -> Pair:
+    """Once PyTorch is imported, each switch between ranks also copies its generator's state."""
+    import_module("torch")
+    return token(n, hops, waits=False)
+
+
 STEPS = "{} ranks, {} steps"
 TIMED = [(12, 300), (300, 15)]
 HOPS = "{} ranks, {:,} hops"
@@ -181,6 +188,12 @@ FEATURES = [
     in_seconds("asynchronous: gradient push; a loop on a heap", gradient_push),
     one_at_a_time(
         "token: in lockstep", partial(token, waits=False), HOPS, [(12, 1000), (300, 500)]
+    ),
+    one_at_a_time(
+        "token: in lockstep, after import torch",
+        token_beside_pytorch,
+        HOPS,
+        [(12, 1000), (300, 500)],
     ),
     one_at_a_time(
         "token: with recv_any", partial(token, waits=True), HOPS, [(12, 3000), (300, 3000)]

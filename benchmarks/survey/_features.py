@@ -1,7 +1,10 @@
-"""What a row of the survey consists of, and the inputs that several subjects share."""
+"""What a row of the survey consists of, and the inputs and meters that subjects share."""
 
 from __future__ import annotations
 
+import gc
+import time
+import tracemalloc
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
@@ -21,25 +24,37 @@ class Pair:
         tolerance: How far their results may differ, relative to the largest entry. None if they
             are not comparable, for example because they draw different random numbers.
         is_timed: False if both return their own measurement.
+        note: What the row adds to its name, such as the execution path.
     """
 
     ours: Callable[[], Any]
     rival: Callable[[], Any]
     tolerance: float | None = None
     is_timed: bool = True
+    note: str = ""
+
+
+@dataclass(frozen=True)
+class Group:
+    """Rows whose median and worst ratio are reported; ``goal`` is that of the median."""
+
+    name: str
+    goal: float | None = None
 
 
 @dataclass(frozen=True)
 class Feature:
-    """Something that users call, at a small and a large size.
+    """Something that users call, at one or more sizes.
 
     Attributes:
         name: The subject, the feature and, after a semicolon, a rival other than NumPy or SciPy.
-        create: Returns the pair for the numbers of a size.
+        create: Returns the pair for the numbers of a size. It runs in the row's own process.
         size: Format of a size.
         sizes: The numbers of each size.
         goal: The largest acceptable ratio, in place of the general goal.
-        is_exempt: Whether the general goal does not hold, because ranks act one at a time.
+        is_exempt: Whether the general goal does not hold, as where ranks act one at a time.
+        group: The group that its rows belong to.
+        is_unusual: Whether it runs only with ``--all-sizes``.
     """
 
     name: str
@@ -48,6 +63,35 @@ class Feature:
     sizes: list[tuple[Any, ...]]
     goal: float | None = None
     is_exempt: bool = False
+    group: Group | None = None
+    is_unusual: bool = False
+
+
+def time_calls(call: Callable[[], object], calls: int = 1) -> float:
+    """Return the mean time of some calls [CPU-ms]."""
+    start = time.process_time()
+    for _ in range(calls):
+        call()
+    return 1e3 * (time.process_time() - start) / calls
+
+
+def trace(call: Callable[[], object]) -> tuple[float, float]:
+    """Return the memory that a call leaves without garbage collection, and its peak [MB]."""
+    gc.disable()
+    tracemalloc.start()
+    call()
+    left, peak = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    gc.enable()
+    return left / 1e6, peak / 1e6
+
+
+def find_peak(call: Callable[[], object]) -> float:
+    return trace(call)[1]
+
+
+def find_rest(call: Callable[[], object]) -> float:
+    return trace(call)[0]
 
 
 def draw(*shape: int, seed: int = 0) -> Any:

@@ -9,6 +9,7 @@ import json
 import multiprocessing
 import resource
 import signal
+import sys
 import tempfile
 import time
 import warnings
@@ -22,11 +23,30 @@ import numpy as np
 import psutil
 
 import dectool
-from benchmarks.survey import _events, _operations, _preparation, _runs
+from benchmarks.survey import (
+    _events,
+    _natural_rows,
+    _operations,
+    _paper_sizes,
+    _preparation,
+    _published_methods,
+    _runs,
+    _single_calls,
+)
 from benchmarks.survey._features import Feature
 
-FEATURES = [*_preparation.FEATURES, *_operations.FEATURES, *_runs.FEATURES, *_events.FEATURES]
-LIMIT = 4.0
+SUBJECTS = (
+    _preparation,
+    _operations,
+    _single_calls,
+    _runs,
+    _events,
+    _paper_sizes,
+    _natural_rows,
+    _published_methods,
+)
+FEATURES = [feature for subject in SUBJECTS for feature in subject.FEATURES]
+LIMIT = 60.0
 """A call is stopped after this time [CPU-s]."""
 ROUNDS = 5
 BUDGETS = (1.0, 0.25)
@@ -50,9 +70,9 @@ def measure_side(call: Callable[[], Any], is_timed: bool) -> tuple[float, Any]:
 
 
 def send_rounds(feature: Feature, size: tuple[Any, ...], pipe: Connection) -> None:
-    """Send 0 when the inputs are ready, and then measurements of the rival and ours in turn."""
+    """Send the note when the inputs are ready, then measurements of both sides in turn."""
     pair = feature.create(*size)
-    pipe.send(0.0)
+    pipe.send(pair.note)
     start = read_clock()
     for done in range(ROUNDS):
         if done and read_clock() - start > BUDGETS[done > 1]:
@@ -66,11 +86,11 @@ def send_rounds(feature: Feature, size: tuple[Any, ...], pipe: Connection) -> No
             np.testing.assert_allclose(found, expected, rtol=0, atol=tolerance)
 
 
-def receive(pipe: Connection, process: psutil.Process) -> Iterator[float]:
-    """Yield the measurements of a process, and kill it if it computes for too long in between."""
+def receive(pipe: Connection, process: psutil.Process) -> Iterator[Any]:
+    """Yield what a process sends, and kill it if it computes for too long in between."""
     # A timer inside the process would make its CPU clock advance in ticks of milliseconds.
     with suppress(EOFError):
-        pipe.recv()  # the inputs may take any time
+        yield pipe.recv()  # the inputs may take any time
         while True:
             deadline = sum(process.cpu_times()[:2]) + LIMIT
             while not pipe.poll(0.1):
@@ -87,23 +107,29 @@ def measure_row(feature: Feature, size: tuple[Any, ...]) -> dict[str, Any]:
     with tempfile.TemporaryDirectory() as folder, chdir(folder):
         process.start()
         writer.close()
-        found = [*receive(reader, psutil.Process(process.pid))]
+        received = receive(reader, psutil.Process(process.pid))
+        note = next(received, "")
+        found = [*received]
         process.join()
     if not found or process.exitcode not in (0, -signal.SIGKILL):
         return {}
     ours = min(found[1::2], default=1e3 * LIMIT)
-    return {"ours": ours, "rival": min(found[::2]), "is_stopped": len(found) == 1}
+    return {"ours": ours, "rival": min(found[::2]), "note": note, "is_stopped": len(found) == 1}
 
 
-def print_results(words: Sequence[str]) -> None:
-    """Print the fields of a ``survey.Result`` as a line of JSON, for each row that words select."""
-    selected = [
-        (feature, size)
-        for feature in FEATURES
-        for size in feature.sizes
-        if not words
-        or any(word in f"{feature.name} ({feature.size.format(*size)})" for word in words)
-    ]
+def name_row(feature: Feature, size: tuple[Any, ...]) -> str:
+    return f"{feature.name} ({feature.size.format(*size)})"
+
+
+def print_results(words: Sequence[str], *, all_sizes: bool) -> None:
+    """Print the fields of a ``Result`` as a line of JSON, for each row that words select."""
+    rows = [(feature, size) for feature in FEATURES for size in feature.sizes]
+    rows = [(feature, size) for feature, size in rows if all_sizes or not feature.is_unusual]
+    for word in words:
+        if not any(word in name_row(*row) for row in rows):
+            sys.exit(f"no row has {word!r} in its name; without words, all rows run")
+    selected = [row for row in rows if not words or any(word in name_row(*row) for word in words)]
+    incomplete = {feature.group for feature, size in rows if (feature, size) not in selected}
     warnings.simplefilter("ignore")
     # The first touch of a page can cost 30 times its reuse, so glibc is told to keep freed memory.
     ctypes.CDLL(None).mallopt(M_TRIM_THRESHOLD, 1 << 30)
@@ -114,10 +140,10 @@ def print_results(words: Sequence[str]) -> None:
     _runs.sweep(2).ours()
     _preparation.rate(8, 2).ours()
     _preparation.bisect(0.02, 4)
-    if any("PyTorch" in feature.name for feature, _ in selected):
-        _runs.mlp(3, 2, 100).ours()
     gc.freeze()
     for feature, size in selected:
-        fields = {"feature": feature.name, "size": feature.size.format(*size)}
+        fields: dict[str, Any] = {"case": name_row(feature, size)}
         fields |= {"own_goal": feature.goal, "is_exempt": feature.is_exempt}
+        if feature.group is not None and feature.group not in incomplete:
+            fields |= {"group": feature.group.name, "group_goal": feature.group.goal}
         print(json.dumps(fields | measure_row(feature, size)), flush=True)

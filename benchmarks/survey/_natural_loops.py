@@ -10,7 +10,6 @@ from numpy.linalg import inv, norm, solve
 
 from benchmarks.survey._natural_steps import COV, FRAME, L2, LR, NB, RHO, A, D, F, H, M, N, W, Z, b
 
-FORMS = ("agent", "matrix")
 FEATURES = np.array(A)
 LABELS = np.array(b)
 SIGNED = LABELS[..., None] * FEATURES

@@ -308,6 +308,3 @@ STEPS = {kind.__name__.lower(): kind for kind in Method.__subclasses__()}
 OPTIONS = {name: {"problem": LOGISTIC} for name in STEPS}
 OPTIONS |= {name: {"problem": SQUARES} for name in ("edgedict", "edgerows", "owndata")}
 OPTIONS |= {"kalman": {"x0": np.zeros(4)}, "stiefel": {"x0": FRAME.ravel()}}
-if IS_WIDE:
-    for _name in ("edgedict", "edgerows", "localsolve", "kalman", "stiefel"):
-        del STEPS[_name]

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import gc
 import time
-import tracemalloc
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -15,7 +13,16 @@ import numpy as np
 import scipy.sparse as sp
 
 import dectool
-from benchmarks.survey._features import Feature, Pair, choose_format, create_graph, draw, weigh
+from benchmarks.survey._features import (
+    Feature,
+    Pair,
+    choose_format,
+    create_graph,
+    draw,
+    find_peak,
+    find_rest,
+    weigh,
+)
 from dectool import algorithms, compression, problems, sim, topology
 from dectool.algorithms import Algorithm, State
 
@@ -155,17 +162,6 @@ def own_schedule(n: int, d: int, steps: int) -> Pair:
     return Pair(lambda: time_steps(own()), partial(time_steps, fixed), is_timed=False)
 
 
-def trace(call: Callable[[], object]) -> tuple[float, float]:
-    """Return the memory that a call leaves without garbage collection, and its peak [MB]."""
-    gc.disable()
-    tracemalloc.start()
-    call()
-    left, peak = tracemalloc.get_traced_memory()
-    tracemalloc.stop()
-    gc.enable()
-    return left / 1e6, peak / 1e6
-
-
 def laplacian(measure: Callable[[Callable[[], object]], float], n: int, d: int) -> Pair:
     graph, X = topology.from_graph(create_graph(n)), draw(n, d)
 
@@ -184,21 +180,13 @@ def laplacian(measure: Callable[[Callable[[], object]], float], n: int, d: int) 
     return Pair(*sides, is_timed=False)
 
 
-def time_calls(call: Callable[[], object]) -> float:
+def time_for_20_ms(call: Callable[[], object]) -> float:
     """Return the mean time of the calls that fit into 20 ms [CPU-ms]."""
     start, calls = time.process_time(), 0
     while (seconds := time.process_time() - start) < 0.02:
         call()
         calls += 1
     return 1e3 * seconds / calls
-
-
-def find_peak(call: Callable[[], object]) -> float:
-    return trace(call)[1]
-
-
-def find_rest(call: Callable[[], object]) -> float:
-    return trace(call)[0]
 
 
 def copies(measure: Callable[[Callable[[], object]], float], n: int, d: int) -> Pair:
@@ -281,7 +269,9 @@ FEATURES = [
     in_steps(
         "an own Schedule; a fixed graph", own_schedule, [(20, 10, 300), (200, 10, 300)], goal=10
     ),
-    Feature("run: laplacian; neighbor_allreduce", partial(laplacian, time_calls), SHAPE, ROWS, 2),
+    Feature(
+        "run: laplacian; neighbor_allreduce", partial(laplacian, time_for_20_ms), SHAPE, ROWS, 2
+    ),
     Feature(
         "memory: laplacian; neighbor_allreduce", partial(laplacian, find_peak), SHAPE, ROWS, 1.2
     ),

@@ -1,7 +1,7 @@
 """Decides whether a run gains from groups, by counts, so that it always takes the same path.
 
 The unit is the time that lockstep spends on one call of one rank. The constants come from
-``benchmarks.survey.natural_steps``.
+``python -m benchmarks.survey natural``.
 """
 
 from __future__ import annotations

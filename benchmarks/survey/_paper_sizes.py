@@ -1,30 +1,22 @@
-"""CPU time and memory of ``solve`` at the sizes of papers, against the NumPy script of a paper.
+"""Own algorithms at the sizes of papers, against the NumPy script of a paper.
 
-The data have the shape of LIBSVM's a9a. A script is vectorized where that is easy, and evaluates
-the loss 200 times in 20,000 steps; ``solve`` gets the same ``record_every``. Random pairs average
-20 variables, and record every step. With ``--growth``, each row is repeated with ten times the
-samples, the ranks and the steps, one at a time.
+The data have the shape of LIBSVM's a9a, in shards whose sizes follow Dirichlet(0.5). A script is
+vectorized where that is easy, and evaluates the loss every 100 steps; ``solve`` gets the same
+``record_every``, and its time includes its setup. Random pairs average 20 variables, and record
+every step. The unusual sizes have ten times the samples, the ranks or the steps.
 """
 
 from __future__ import annotations
 
-import argparse
-import os
-import time
-import tracemalloc
-import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
 
-# Idle threads of BLAS spin, which counts as CPU time.
-os.environ.update(OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1")
-
 import numpy as np
 
 import dectool
-from benchmarks._harness.tables import Row, compare, interleaved, main
+from benchmarks.survey._features import Feature, Group, Pair, find_peak
 from dectool import problems, sim, topology
 from dectool.algorithms import Algorithm, State
 
@@ -213,8 +205,8 @@ CASES = {
     "a random pair": Case(
         DSGD(), descend_in_pairs, None, 1000, 100, 1500, 10, draw_pairs, 20, Values, 1
     ),
-    "10 ranks, 10 variables": Case(DSGD(), descend, 1, 500, 10, 2000, features=10),
-    "1,024 ranks": Case(DSGD(), descend, 8, 32_561, 1024, 100),
+    "10 variables": Case(DSGD(), descend, 1, 500, 10, 2000, features=10),
+    "many ranks": Case(DSGD(), descend, 8, 32_561, 1024, 100),
 }
 
 
@@ -232,53 +224,48 @@ def run_solve(case: Case, data: Data, problem: problems.Problem) -> None:
     )
 
 
-def measure_peak(call: Callable[[], Any]) -> int:
-    """Return the most memory that a call allocates [byte]."""
-    tracemalloc.start()
-    try:
-        call()
-        return tracemalloc.get_traced_memory()[1]
-    finally:
-        tracemalloc.stop()
+def whole_run(case: Case, samples: int, ranks: int, steps: int) -> Pair:
+    case = case._replace(steps=steps)
+    data = case.data(samples, ranks, case.features)
+    ours = partial(run_solve, case, data, data.create_problem())
+    script = partial(run_script, case, data)
+    ours()  # a long run has only one round, which must not pay for imports and first touches
+    script()
+    return Pair(ours, script)
 
 
-def measure_case(name: str, case: Case, repetitions: int) -> list[Row]:
-    """Return the time per step, and the peak memory of a short run with its setup."""
-    data = case.data(case.samples, case.ranks, case.features)
-    runs = {
-        "ours": partial(run_solve, case, data, data.create_problem()),
-        "rival": partial(run_script, case, data),
-    }
-    seconds = interleaved(runs, repetitions=repetitions, timer=time.process_time)
-    times = (1e6 * seconds[who] / case.steps for who in runs)
+def peak_memory(case: Case, samples: int, ranks: int, steps: int) -> Pair:
+    """The peak of a short run that builds its problem, against the size of the data."""
+    case = case._replace(steps=steps // 20)
+    data = case.data(samples, ranks, case.features)
 
     def build_and_solve() -> None:
         problem = data.create_problem()
         _ = problem.L
-        run_solve(case._replace(steps=case.steps // 20), data, problem)
+        run_solve(case, data, problem)
 
-    peak = measure_peak(build_and_solve)
-    return [
-        compare(f"{name}: CPU-µs per step; script", *times, ratio_at_most=case.goal),
-        compare("    peak MB; the data", peak / 1e6, data.A.nbytes / 1e6),
-    ]
+    build_and_solve()  # imports modules
+    return Pair(partial(find_peak, build_and_solve), lambda: data.A.nbytes / 1e6, is_timed=False)
 
 
-def measure(tell: Callable[[str], None]) -> tuple[list[Row], list[str]]:
-    warnings.filterwarnings("ignore", ".* on ", RuntimeWarning)  # two steps run rank by rank
-    arguments = PARSER.parse_args()
-    rows = []
+def list_features() -> Iterator[Feature]:
+    group = Group("runs at a paper's size")
+    shape = "{:,} samples, {:,} ranks, {:,} steps"
     for name, case in CASES.items():
-        tell(name)
-        rows += measure_case(name, case, 3)
-        for size in ("samples", "ranks", "steps") if arguments.growth and case.goal else ():
-            larger = case._replace(**{size: 10 * getattr(case, size)})
-            rows += measure_case(f"  ten times the {size}", larger, 1)
-    return rows, ["The shards' sizes follow Dirichlet(0.5). The time of solve includes its setup."]
+        time = partial(Feature, f"paper: {name}", partial(whole_run, case), shape, goal=case.goal)
+        title = f"paper: memory, {name}; the data"
+        memory = partial(Feature, title, partial(peak_memory, case), shape, is_exempt=True)
+        usual = [(case.samples, case.ranks, case.steps)]
+        yield time(usual, group=group)
+        yield memory(usual)
+        if case.goal is not None:
+            larger = [
+                (10 * case.samples, case.ranks, case.steps),
+                (case.samples, 10 * case.ranks, case.steps),
+                (case.samples, case.ranks, 10 * case.steps),
+            ]
+            yield time(larger, is_unusual=True)
+            yield memory(larger, is_unusual=True)
 
 
-PARSER = argparse.ArgumentParser(description=__doc__)
-PARSER.add_argument("--growth", action="store_true", help="repeat at ten times each size")
-
-if __name__ == "__main__":
-    main("Runs at the sizes of papers", measure, unit="the unit of each row", parser=PARSER)
+FEATURES = [*list_features()]

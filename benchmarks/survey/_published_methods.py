@@ -1,12 +1,14 @@
 """Ten methods from papers, each as a user's algorithm and as a NumPy loop.
 
 A class is written for one rank, in the most direct way and without regard to what ``solve`` can
-vectorize. A loop works on the rows of all ranks, and records nothing.
+vectorize. A loop works on the rows of all ranks, and records nothing. ``solve`` has its
+default options, so it checks the topology and records every step; its time includes its setup.
+Each method runs on its usual number of ranks, and on ten times as many.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
@@ -15,6 +17,7 @@ import numpy as np
 from scipy import sparse
 
 import dectool
+from benchmarks.survey._features import Feature, Group, Pair, time_calls
 from dectool import problems, topology
 from dectool.algorithms import Algorithm, Needs, State
 
@@ -670,3 +673,56 @@ METHODS: dict[str, tuple[Callable[[int], Experiment], int]] = {
     "ASY-SONATA": (asy_sonata, 8),
 }
 """Each method's experiment as a function of the number of ranks, and the usual number."""
+
+WITH_LOOPS_OVER_AGENTS = ("IOS", "DECOR", "extragradient")
+ONE_RANK_AT_A_TIME = ("Walkman", "ASY-SONATA")
+"""Their loops update only the rank that has the token, or the next event."""
+
+
+def check(experiment: Experiment, history: dectool.History) -> None:
+    """Raise unless ``solve`` and the loop agree."""
+    expected = (experiment.replay or experiment.loop)()
+    found = history.x.reshape(expected.shape)
+    if experiment.limit is None:
+        error = np.abs(found - expected).max()
+        allowed = 1e-9 * np.abs(expected).max()
+    else:
+        error = np.abs(np.array([found, expected]) - experiment.limit).max()
+        allowed = 0.01 * np.abs(experiment.limit).max()
+    if history.step != STEPS or not error < allowed:
+        raise AssertionError(f"the iterates at step {history.step} are off by {error:.3g}")
+
+
+def create_pair(name: str, n: int, *, by_agent: bool = False) -> Pair:
+    create, _ = METHODS[name]
+    experiment = create(n)
+    if by_agent:
+        experiment = experiment._replace(loop=experiment.agents)
+    history = experiment.solve()
+    check(experiment, history)
+
+    def time_loop() -> float:
+        experiment.loop()  # a short loop would otherwise be timed with cold caches
+        return time_calls(experiment.loop)
+
+    time_solve = partial(time_calls, experiment.solve)
+    return Pair(time_solve, time_loop, is_timed=False, note=history.about["execution"])
+
+
+def list_features() -> Iterator[Feature]:
+    shape = f"{{}} ranks, {STEPS} steps"
+    for scale, title in ((1, "the usual ranks"), (10, "ten times the ranks")):
+        group = Group(f"published methods on {title}")
+        for name, (_, ranks) in METHODS.items():
+            sizes = [(scale * ranks,)]
+            create = partial(create_pair, name)
+            is_exempt = name in ONE_RANK_AT_A_TIME
+            yield Feature(
+                f"published: {name}", create, shape, sizes, is_exempt=is_exempt, group=group
+            )
+            if name in WITH_LOOPS_OVER_AGENTS:
+                create = partial(create, by_agent=True)
+                yield Feature(f"published: {name}; a loop over the agents", create, shape, sizes)
+
+
+FEATURES = [*list_features()]
