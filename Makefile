@@ -79,9 +79,10 @@ CUDA_TESTS := tests/cuda tests/package/test_torch_compat.py tests/package/test_t
 # The environment for benchmarks on the CUDA stub, which needs Linux.
 STUB := $(if $(filter Linux,$(shell uname -s)),$(CUDA)/.tests)
 WINE_ENV := .venv-wine
-LANGUAGE_MODEL = $(BIN)/python -m dectool compare benchmarks/training/language_model.py:iid -n 4 --compute constant:10ms --control \
-  --strategy ddp --strategy ddp:compressor=minmax8 --strategy awc@one_peer_exponential \
-  --strategy localsgd:30 --strategy 'diloco:30,lr={outer}' --sweep lr=0.003,0.01 --sweep outer=0.4,0.7
+# The folders of benchmarks/ that make bench-all runs. Each public module in them is a script.
+SUBJECTS ?= survey simulation theory training communication elastic predictions published $(if $(STUB),cuda_stub)
+BENCHMARK_FILES = $(foreach subject,$(SUBJECTS),$(wildcard benchmarks/$(subject)/__main__.py benchmarks/$(subject)/[a-z]*.py))
+BENCHMARKS = $(subst /,.,$(basename $(BENCHMARK_FILES:/__main__.py=.py)))
 # Every rank imports dectool; cached bytecode saves a third of its start-up time.
 export PYTHONDONTWRITEBYTECODE :=
 FILES := pyproject.toml constraints.txt setup.py \
@@ -184,86 +185,17 @@ notebooks: $(VENV)/.dev  ## execute the notebooks and store their outputs; NOTEB
 pages: $(VENV)/.dev  ## store the manual's figures and generated tables; PAGES=docs/plots.md selects some
 	OPENBLAS_NUM_THREADS=1 OMP_NUM_THREADS=1 $(BIN)/python -m docs._ext.refresh_pages $(PAGES)
 
-# gpu_model, which the manual cites too, needs a file of measurements that is not in the repository.
-bench: $(VENV)/.dev $(STUB)  ## the benchmarks that the manual cites, against baselines on the same machine
-	$(BIN)/python -m benchmarks.survey
-	$(BIN)/python -m benchmarks.survey.paper_sizes
-	$(BIN)/python -m benchmarks.survey.natural_steps
-	$(BIN)/python -m benchmarks.simulation.asynchronous
-	$(BIN)/python -m benchmarks.survey.own_methods
-	$(BIN)/python -m benchmarks.simulation.imperfect
-	$(BIN)/python -m benchmarks.simulation.trials
-	$(BIN)/python -m benchmarks.simulation.unrolled
-	$(BIN)/python -m benchmarks.simulation.derivatives_hvp
-	$(BIN)/python -m benchmarks.survey.stacked
-	$(BIN)/python -m benchmarks.simulation.messages
-	$(BIN)/python -m benchmarks.simulation.fabric
-	$(BIN)/python -m benchmarks.simulation.local_epochs
-	$(BIN)/python -m benchmarks.simulation.cluster_memory
-	$(BIN)/python -m benchmarks.simulation.cluster memory
-	$(BIN)/python -m benchmarks.simulation.records
-	$(BIN)/python -m benchmarks.theory.predictions
-	$(BIN)/python -m benchmarks.theory.random_graphs
-	$(BIN)/python -m benchmarks.theory.proofs
-	$(BIN)/python -m benchmarks.theory.bounds
-	$(BIN)/python -m benchmarks.training.own_memory
-	$(BIN)/python -m benchmarks.training.launchers
-	$(BIN)/python -m benchmarks.training.slow_links
-	$(BIN)/python -m benchmarks.training.step_times
-	$(LANGUAGE_MODEL) --network ethernet:100Mbps --steps 720 --equal time
-	$(LANGUAGE_MODEL) --network ethernet:100Gbps --steps 3000 --equal steps
-	$(BIN)/python -m benchmarks.predictions.calibration
-	$(BIN)/python -m benchmarks.published.reproductions
-	$(BIN)/python -m benchmarks.predictions.fidelity
-	$(if $(STUB),$(CUDA)/bin/python -m benchmarks.cuda_stub.host_time)
+bench: $(VENV)/.dev  ## the survey of features against NumPy; WORDS="ridge token" selects rows
+	$(BIN)/python -m benchmarks.survey $(WORDS)
 
-# training_steps needs such a file too. files includes sparse.
-bench-all: bench etcd  ## those, and all other benchmarks
-	$(BIN)/python -m benchmarks.simulation.shards
-	$(BIN)/python -m benchmarks.survey.operations
-	$(BIN)/python -m benchmarks.simulation.own_loops
-	$(BIN)/python -m benchmarks.simulation.asynchronous_mpi
-	$(BIN)/python -m benchmarks.theory.saved_proofs
-	$(BIN)/python -m benchmarks.simulation.networks
-	$(BIN)/python -m benchmarks.simulation.resnet
-	$(BIN)/python -m benchmarks.simulation.lora
-	$(BIN)/python -m benchmarks.communication.compressors
-	$(BIN)/python -m benchmarks.communication.mpi
-	$(BIN)/python -m benchmarks.communication.bare
-	$(BIN)/python -m benchmarks.communication.collectives
-	$(BIN)/python -m benchmarks.communication.windows
-	$(BIN)/python -m benchmarks.communication.compat
-	$(BIN)/python -m benchmarks.communication.stragglers
-	$(BIN)/python -m benchmarks.simulation.churn
-	$(BIN)/python -m benchmarks.simulation.cluster time
-	$(BIN)/python -m benchmarks.communication.hosts
-	$(BIN)/python -m benchmarks.communication.bulk
-	$(BIN)/python -m benchmarks.elastic.throughput
-	$(BIN)/python -m benchmarks.elastic.failures
-	$(BIN)/python -m benchmarks.elastic.rejoin
-	$(BIN)/python -m benchmarks.elastic.clouds
-	$(BIN)/python -m benchmarks.elastic.chaos
-	$(BIN)/python -m benchmarks.training.outer_noise
-	$(BIN)/python -m benchmarks.training.ablation
-	$(BIN)/python -m benchmarks.training.scripts
-	$(BIN)/python -m benchmarks.predictions.script_clock
-	$(BIN)/python -m benchmarks.training.script_startup
-	$(BIN)/python -m benchmarks.training.script_startup --mpi
-	$(BIN)/python -m benchmarks.simulation.script_cores
-	$(BIN)/python -m benchmarks.simulation.script_cores --memory
-	$(BIN)/python -m benchmarks.training.memory
-	$(BIN)/python -m benchmarks.simulation.rehearsal
-	$(BIN)/python -m benchmarks.published.bandwidths
-	$(BIN)/python -m benchmarks.simulation.planning
-	$(BIN)/python -m benchmarks.theory.verdicts
-	$(BIN)/python -m benchmarks.theory.predictions --oracle
-	$(BIN)/python -m benchmarks.theory.random_graphs coverage
-	$(BIN)/python -m benchmarks.predictions.switching
-	$(BIN)/python -m benchmarks.predictions.study_hosts
-	$(BIN)/python -m benchmarks.simulation.job_array
-	$(BIN)/python -m benchmarks.simulation.files
-	$(if $(STUB),$(CUDA)/bin/python -m benchmarks.cuda_stub.device_solve)
-	$(if $(STUB),$(CUDA)/bin/python -m benchmarks.cuda_stub.offload)
+bench-all: $(VENV)/.dev $(STUB) etcd  ## every benchmark that needs no GPU and no file; SUBJECTS=theory selects folders
+	@failed=; \
+	for module in $(BENCHMARKS); do \
+	  case $$module in benchmarks.cuda_stub.*) bin=$(CUDA)/bin;; *) bin=$(BIN);; esac; \
+	  echo $$bin/python -m $$module; \
+	  $$bin/python -m $$module || failed="$$failed $$module"; \
+	done; \
+	test -z "$$failed" || { echo "failed:$$failed"; exit 1; }
 
 # Installs nothing: the packages must match the machine's GPU driver.
 gpu:  ## tests and measurements on a GPU, in the current Python environment

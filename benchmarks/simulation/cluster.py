@@ -178,9 +178,12 @@ def measure_time(env: dict[str, str], steps: int) -> None:
                 print(f"{row}{count_lead(history):14}" if method.asynchronous else row, flush=True)
 
 
+TABLES = {"memory": measure_memory, "time": measure_time}
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("table", choices=["memory", "time"])
+    parser.add_argument("tables", nargs="*", choices=TABLES, help="default: both")
     parser.add_argument("--steps", type=int, default=50)
     parser.add_argument("--stub", action="store_true", help="use the GPUs of the CUDA stub")
     options = parser.parse_args()
@@ -191,7 +194,8 @@ def main() -> None:
 
             importlib.import_module("torch")  # it loads a library that NVRTC cannot find itself
             env = stub.build(Path(folder)) | {"GLOO_SOCKET_IFNAME": "lo"}
-        (measure_memory if options.table == "memory" else measure_time)(env, options.steps)
+        for name in options.tables or TABLES:
+            TABLES[name](env, options.steps)
 
 
 if __name__ == "__main__":

@@ -2,12 +2,14 @@
 
 Both train with AdamW on unequal shards of random 28 x 28 images, average on a ring, and evaluate
 the mean model before and after. Each run has its own process, and its time includes the setup.
-The other rows are those of ``benchmarks.simulation._sampled_clients`` and
-``benchmarks.simulation._large_models``.
+That is the part ``cnn``; the modules ``_sampled_clients`` and ``_large_models`` have the others.
+
+    python -m benchmarks.simulation.local_epochs [cnn] [sampled_clients] [large_models]
 """
 
 from __future__ import annotations
 
+import argparse
 import copy
 import json
 import resource
@@ -105,7 +107,7 @@ def _spawn(name: str, n: int) -> Any:
     return json.loads(subprocess.check_output(command))
 
 
-def _measure(report: Callable[[str], None]) -> tuple[list[Row], list[str]]:
+def _measure_cnn(report: Callable[[str], None]) -> list[Row]:
     rows = []
     for n in (16, 100):
         report(f"{n} ranks")
@@ -113,10 +115,24 @@ def _measure(report: Callable[[str], None]) -> tuple[list[Row], list[str]]:
         seconds, memory = np.min(pairs, axis=0).T.tolist()
         rows.append(compare(f"{n} ranks, CPU time", *seconds, ratio_at_most=1.2))
         rows.append(compare(f"{n} ranks, peak memory", *memory, ratio_at_most=1.5))
-    return [*rows, *_sampled_clients.measure(report), *_large_models.measure(report)], []
+    return rows
+
+
+PARTS = {
+    "cnn": _measure_cnn,
+    "sampled_clients": _sampled_clients.measure,
+    "large_models": _large_models.measure,
+}
+PARSER = argparse.ArgumentParser(description=__doc__)
+PARSER.add_argument("parts", nargs="*", choices=PARTS, help="default: all")
+
+
+def _measure(report: Callable[[str], None]) -> tuple[list[Row], list[str]]:
+    parts = PARSER.parse_args().parts or PARTS
+    return [row for part in parts for row in PARTS[part](report)], []
 
 
 if __name__ == "__main__" and "--child" in sys.argv:
     print(json.dumps(_run(sys.argv[2], int(sys.argv[3]))))
 elif __name__ == "__main__":
-    main("Local epochs", _measure, unit="s, MiB, or models per rank")
+    main("Local epochs", _measure, unit="s, MiB, or models per rank", parser=PARSER)

@@ -1,7 +1,10 @@
 """Validation loss of the strategies on the transformer and the text of ``examples/train_lm.py``.
 
-This is a training function for ``dectool compare``, which spares each run the start of a script.
-The commands are in ``benchmarks/README.md``.
+``dectool compare`` trains on four simulated ranks, with 10 ms per pass and three seeds. It sweeps
+two learning rates, and two outer ones for DiLoCo. Compression takes no simulated time. On the slow
+network each strategy gets the time of 720 steps of all-reduce, and on the fast one 3,000 steps.
+
+    python -m benchmarks.training.language_model [slow] [fast]
 
 The byte-level model has 2 layers, and trains with AdamW on 8 x 32 bytes per rank and step. The text
 is 800 kB of the documentation and source code that come with Python, NetworkX, NumPy and SciPy, so
@@ -10,6 +13,9 @@ the losses depend slightly on their versions. They are those of rank 0's model.
 
 from __future__ import annotations
 
+import argparse
+import subprocess
+import sys
 from collections.abc import Iterator
 from functools import cache
 from typing import Any
@@ -24,6 +30,18 @@ BATCH = 8
 
 EVALUATE_EVERY = 90
 """Steps between evaluations: three rounds, at whose end rank 0 has the mean of all replicas."""
+
+STRATEGIES = (
+    "ddp",
+    "ddp:compressor=minmax8",
+    "awc@one_peer_exponential",
+    "localsgd:30",
+    "diloco:30,lr={outer}",
+)
+NETWORKS = {
+    "slow": ("--network=ethernet:100Mbps", "--steps=720", "--equal=time"),
+    "fast": ("--network=ethernet:100Gbps", "--steps=3000", "--equal=steps"),
+}
 
 text = cache(corpus)
 
@@ -50,3 +68,18 @@ def iid(
             with torch.no_grad():
                 loss = model(held_out).item()
             yield {"val_loss": loss}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("networks", nargs="*", choices=NETWORKS, help="default: both")
+    command = [sys.executable, "-m", "dectool", "compare", f"{__file__}:iid", "-n4"]
+    command += ["--compute=constant:10ms", "--control"]
+    command += ["--sweep=lr=0.003,0.01", "--sweep=outer=0.4,0.7"]
+    command += [f"--strategy={strategy}" for strategy in STRATEGIES]
+    for name in parser.parse_args().networks or NETWORKS:
+        subprocess.run([*command, *NETWORKS[name]], check=True)
+
+
+if __name__ == "__main__":
+    main()
