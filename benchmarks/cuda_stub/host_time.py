@@ -4,6 +4,8 @@ No GPU is used. On the CUDA stub, PyTorch's and dectool's code runs up to each l
 the 161 parameter tensors of ResNet-50, and computes nothing. Figures are those of rank 0, beyond a
 step without communication. Each strategy takes turns with PyTorch's DDP, which its time refers to.
 The messages of windows really pass between the hosts, so their tensors have a 16th of the size.
+Their launches include a background thread's copies; their time does not, but it includes polling,
+which varies widely. ``QAdam`` and ``OneBitAdam`` replace the step of AdamW, which is subtracted.
 
     .venv-cuda/bin/python -m benchmarks.cuda_stub.host_time [--ranks 2 4 8] [--only minmax8]
 """

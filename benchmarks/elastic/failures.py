@@ -3,7 +3,8 @@
 Four workers and the store each have a host; dectool's links are encrypted. A worker has two loader
 processes, a step sleeps for 50 ms, and all timeouts that detect a failure are 1 s. Each failure
 lasts 2.5 s, except that dectool's launcher restarts a worker as soon as it can. Values are medians
-of three runs. Needs root.
+of three runs. dectool notices a killed process without a timeout, but not a freeze or a partition.
+Needs root.
 
     pip install torchft 'opentelemetry-sdk==1.39.*' 'opentelemetry-exporter-otlp-proto-http==1.39.*'
     python -m benchmarks.elastic.failures

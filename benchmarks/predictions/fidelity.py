@@ -11,6 +11,7 @@ simulator orders any two patterns of a cluster correctly whose measured times di
 The second part times 16 steps of gossip without a barrier, with one rank per host. Ranks that a
 step leaves idle run ahead there, and send early. In the control, every rank sends one array per
 step to the next, so its time is known; its error and range show the noise. This part has no goals.
+If the control is off by more than a few percent, the CPU is the limit; lower ``--drift-rate``.
 
 The third part calibrates two hosts, then plans and measures the training steps of 8 strategies on
 2 models at 2 rates. Its goals are a median error of 10 %, and the measured order of any two

@@ -1,7 +1,8 @@
 """A script's own log in the simulator, against that on two hosts with links of 100 Mbit/s.
 
 The script has a loader whose worker waits 60 ms per batch, a rank that sleeps, an evaluation and a
-progress bar. Its model has 2.1 MB. The hosts need root.
+progress bar. Its model has 2.1 MB. Simulated time leaves out the wait for a core. The hosts need
+root.
 
     python -m benchmarks.predictions.script_clock
 """

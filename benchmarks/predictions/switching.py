@@ -6,7 +6,8 @@ studies overlap. A worse strategy is judged with a margin of half its mean defic
 The constants of the rule were checked on the tasks of ``--development``, which judge nothing.
 
 The studies get no further seeds or steps. The strategies with equal results send 8-bit or fp16
-gradients; the worse ones average only twice in a run, or train half as long.
+gradients; the worse ones average only twice in a run, or train half as long. All tasks are small,
+so nothing here shows how seeds vary in long runs of large models.
 """
 
 from __future__ import annotations

@@ -3,7 +3,8 @@
 Every built-in algorithm that ``theory.predict`` accepts runs on three real datasets, for three
 numbers of steps. Those with a compressor run with the identity. No correct run may disagree, and a
 run that is too short must agree at the length that it asks for. A run with another matrix or
-another learning rate than its history states must disagree.
+another learning rate than its history states must disagree. More than 1,000 steps ahead,
+``steps_needed`` can be several times too large.
 """
 
 from __future__ import annotations

@@ -8,7 +8,8 @@ network each strategy gets the time of 720 steps of all-reduce, and on the fast 
 
 The byte-level model has 2 layers, and trains with AdamW on 8 x 32 bytes per rank and step. The text
 is 800 kB of the documentation and source code that come with Python, NetworkX, NumPy and SciPy, so
-the losses depend slightly on their versions. They are those of rank 0's model.
+the losses depend slightly on their versions. They are those of rank 0's model. A model of this
+size does not rank the methods at scale.
 """
 
 from __future__ import annotations

@@ -3,7 +3,8 @@
 Two processes train an MLP with SGD (or the optimizer that the strategy needs), each strategy in new
 processes. Memory is counted in copies of the model, and the allocator returns freed arrays at once.
 
-Pages of a neighbor's shared memory count too.
+Pages of a neighbor's shared memory count too. Between hosts, each message of a window that is in
+flight takes one more copy.
 
     python -m benchmarks.training.memory
 """

@@ -5,7 +5,8 @@ forward, backward and fused AdamW. A short sweep selects each baseline, which is
 in turn with the strategies. dectool runs with its defaults and ``sync="backward"``.
 
 The sweep covers DDP's bucket size and ``static_graph``, with ``gradient_as_bucket_view=True`` and
-the communication hook that matches the strategy.
+the communication hook that matches the strategy. A ratio can vary by 30% between runs, and does not
+predict one against NCCL on GPUs.
 
     python -m benchmarks.training.step_times
     python -m benchmarks.training.step_times --goals    # 2 hosts at 1 Gbit/s, median of 3 runs

@@ -22,7 +22,10 @@ if TYPE_CHECKING:
     from dectool.planning._simulation import Scenario
 
 _CPU_PER_BYTE = 5e-9
-"""CPU time of a large mean with TLS per byte sent [s/byte]; see benchmarks/README.md."""
+"""CPU time of a large mean with TLS per byte sent [s/byte].
+
+It is that of ``benchmarks.communication.bulk`` on a 2.0 GHz Xeon.
+"""
 
 
 def _failures(scenario: Scenario) -> Iterator[str]:

@@ -51,8 +51,8 @@ class DiLoCo(OuterSteps[OuterState]):
     The defaults are the paper's, for long runs with rounds of hundreds of steps. In rounds not much
     longer than the memory of the inner momentum, 10 steps for Adam's default, the two momenta
     compound, and a lower inner learning rate does not help. For such rounds, or for only some dozen
-    of them, start with :class:`LocalSGD`, or lower ``lr`` or ``momentum``; see
-    ``benchmarks/README.md``.
+    of them, start with :class:`LocalSGD`, or lower ``lr`` or ``momentum``.
+    ``python -m benchmarks.training.outer_noise`` shows the effect.
 
     Args:
         every: Local steps H per round.
