@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import subprocess
+import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -22,3 +23,10 @@ def check_out(commit: str) -> Iterator[Path]:
         for extension in ROOT.glob("dectool/_kernels/*.so"):
             shutil.copy(extension, kernels)
         yield Path(folder)
+
+
+def build_command(root: Path, *statements: str) -> list[str]:
+    """Return a command for ``ROOT`` that runs today's benchmarks with the dectool of a folder."""
+    imports = ["import sys", f"sys.path.insert(0, {str(root)!r})", "import dectool"]
+    program = [*imports, "del sys.path[0]", *statements]
+    return [sys.executable, "-c", "\n".join(program)]

@@ -10,7 +10,6 @@ import argparse
 import json
 import os
 import subprocess
-import sys
 import tempfile
 import time
 import timeit
@@ -23,7 +22,7 @@ import numpy as np
 from scipy import optimize
 
 import dectool
-from benchmarks._harness.commits import ROOT, check_out
+from benchmarks._harness.commits import ROOT, build_command, check_out
 from benchmarks._harness.tables import Row, compare, main
 from dectool import algorithms, problems, topology
 
@@ -95,10 +94,16 @@ def _time_cases() -> dict[str, float]:
     return times
 
 
-def _time_version(root: str | Path) -> dict[str, float]:
-    env = os.environ | {"PYTHONPATH": str(root), "OPENBLAS_NUM_THREADS": "1"}
-    command = [sys.executable, "-P", __file__, "--child"]
-    return dict(json.loads(subprocess.check_output(command, env=env)))
+def print_times() -> None:
+    print(json.dumps(_time_cases()))
+
+
+def _time_version(root: Path) -> dict[str, float]:
+    env = os.environ | {"OPENBLAS_NUM_THREADS": "1"}
+    command = build_command(
+        root, "from benchmarks.simulation.own_loops import print_times", "print_times()"
+    )
+    return dict(json.loads(subprocess.check_output(command, cwd=ROOT, env=env)))
 
 
 def _measure(commit: str, report: Callable[[str], None]) -> tuple[list[Row], list[str]]:
@@ -114,9 +119,7 @@ def _measure(commit: str, report: Callable[[str], None]) -> tuple[list[Row], lis
     return rows, [f"The rival is commit {commit}."]
 
 
-if __name__ == "__main__" and "--child" in sys.argv:
-    print(json.dumps(_time_cases()))
-elif __name__ == "__main__":
+if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--against", default="b462b406", metavar="COMMIT")
     main(

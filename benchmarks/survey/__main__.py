@@ -27,7 +27,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import median
 
-from benchmarks._harness.commits import ROOT, check_out
+from benchmarks._harness.commits import ROOT, build_command, check_out
 from benchmarks._harness.tables import Row, compare, main
 
 GENERAL_GOAL = 5.0
@@ -85,15 +85,11 @@ def measure_version(
     env = {"PYTHONPYCACHEPREFIX": compiled, **os.environ, "PYTHONDONTWRITEBYTECODE": ""}
     # Idle threads of BLAS spin, which counts as CPU time.
     env |= {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1", "MPLBACKEND": "Agg"}
-    program = [
-        "import sys",
-        f"sys.path.insert(0, {str(root)!r})",
-        "import dectool",
-        "del sys.path[0]",
+    command = build_command(
+        root,
         "from benchmarks.survey._measuring import print_results",
         f"print_results({arguments.words!r}, all_sizes={arguments.all_sizes})",
-    ]
-    command = [sys.executable, "-c", "\n".join(program)]
+    )
     results = []
     with subprocess.Popen(command, stdout=subprocess.PIPE, cwd=ROOT, env=env) as process:
         for line in process.stdout or ():
