@@ -120,9 +120,11 @@ class Streams:
             self._unused[row] = fresh = count if row in self._lent else width
             self._states[row] = rng.bit_generator.state
             self._block[row, -fresh:] = _draw(rng, distribution, fresh)
-        drawn = sliding_window_view(self._block, count, axis=1)[rows, width - self._unused[rows]]
+        windows = sliding_window_view(self._block, count, axis=1)
+        taken: Array = windows[rows, width - self._unused[rows]]
         self._unused[rows] -= count
-        return drawn.reshape(-1, *shape)
+        shaped: Array = taken.reshape(-1, *shape)
+        return shaped
 
 
 def _draw(rng: np.random.Generator, distribution: Any, count: int) -> Any:

@@ -41,7 +41,8 @@ class Scalars:
     def __iter__(self) -> Iterator[Any]:
         if self.are_arrays:
             return map(self.__getitem__, range(len(self)))
-        return iter(self.flat.tolist())
+        numbers: list[Any] = self.flat.tolist()
+        return iter(numbers)
 
     def __array__(self, dtype: Any = None, copy: Any = None) -> Array:
         return np.array(self.flat, dtype)
