@@ -38,7 +38,7 @@ class Served:
         return map(self.source.__getitem__, self.rows.tolist())
 
 
-def take_rows(rows: Any, indices: Ints) -> Any:
+def take_rows(rows: Any, indices: Any) -> Any:
     """Return some of the rows of a batched value."""
     if type(rows) is Served:
         return Served(rows.source, rows.rows[indices])

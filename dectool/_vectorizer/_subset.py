@@ -224,7 +224,8 @@ class _AllCounts:
 
     @evaluations.setter
     def evaluations(self, counts: IndexArray) -> None:
-        self._oracle.totals = counts
+        totals: Any = counts  # of any integer dtype
+        self._oracle.totals = totals
 
 
 @final

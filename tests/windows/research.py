@@ -28,7 +28,7 @@ PROBLEM = problems.Quadratic.random(4, 2, seed=1)
 EXTRA = algorithms.EXTRA(lr=0.03)
 REFUSAL = r"needs Linux or macOS; on Windows, run it in WSL"
 POSIX_ONLY = re.compile(
-    r"backends\.(bulk|elastic|mpi|_open_files|_jobs\.(_failure|_simulated))|sim\.processes"
+    r"backends\.(bulk|elastic|mpi|_open_files|_jobs\._failure)|_training\.processes"
     r"|integrations|cli\._cluster_check|testing\.devices|.*__main__"
 )
 solve = partial(dectool.solve, EXTRA, PROBLEM, topology=topology.ring(4), steps=20)

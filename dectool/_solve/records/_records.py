@@ -319,7 +319,8 @@ class Records:
             user_metrics = [self.measure_user_metrics(x, self.among, None) for x in X[:finite]]
         elif user_metrics is None:  # what that method prepares takes longer than a simple metric
             points = X[:finite].reshape(finite, self.problem.size, *self.problem.shape)
-            user_metrics = [_measure_user_metrics(self.metrics, x, self.among.mask) for x in points]
+            of_x: Any = self.metrics  # none takes the state here
+            user_metrics = [_measure_user_metrics(of_x, x, self.among.mask) for x in points]
             for values in user_metrics:
                 self._check_shapes(values)
         user_metrics = user_metrics[:finite] + [
