@@ -67,8 +67,8 @@ class JointOracle(Oracle):
         is_exact = not (self._smooth._has_own_code or self._smooth._variance)
         self._by_value = [(oracle, slice(None))] if is_exact else self._by_seed
         # For the methods of Oracle, which then evaluate all rows in one call.
-        ranks: Any = np.tile(problem.ranks, len(seeds))  # an index array in place of a slice
-        self._rows = self._rank = ranks
+        tiled: Any = np.tile(problem.ranks, len(seeds))  # an index array in place of a slice
+        self._rows = self._rank = tiled
         self._ranks = self._rank.tolist()
         self._lead = self._rank.shape
         self._shape = (*self._lead, self._dim)
