@@ -143,7 +143,8 @@ def _read_parameter(value: Any) -> Any:
 @cache
 def _rounds_twice() -> bool:
     """Return whether NumPy scales and shifts as arrays do, and not with a fused multiply-add."""
-    first, second = np.random.default_rng(0), np.random.default_rng(0)
+    first = np.random.default_rng(0)
+    second = np.random.default_rng(0)
     is_normal = np.array_equal(first.normal(0.1, 0.7, 99), 0.1 + 0.7 * second.standard_normal(99))
     uniform = 0.1 + (0.8 - 0.1) * second.random(99)
     return is_normal and np.array_equal(first.uniform(0.1, 0.8, 99), uniform)

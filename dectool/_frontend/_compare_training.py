@@ -59,7 +59,9 @@ def compare_training(
     is_adaptive = seeds is None and equal is None and judging["target"] is None
     seeds = _SEEDS if seeds is None else seeds
     settings = {**given.settings, **given.common, "backend": given["backend"] or "sim"}
-    swept, steps, environments = check_sweep(given["sweep"]), given["steps"], given.places
+    swept = check_sweep(given["sweep"])
+    steps = given["steps"]
+    environments = given.places
     study = _study(
         strategies,
         subject,

@@ -85,7 +85,9 @@ def compare_algorithms(algorithms: Any, problem: Any, given: CompareArguments) -
     """Solve with every combination; see :func:`dectool.compare`."""
     refuse("training", {**given.judging, "control": given["control"] or None, **given.large})
     given.check_settings([field.name for field in dataclasses.fields(Options)])
-    environments, settings, execution = given.places, dict(given.settings), given.execution
+    environments = given.places
+    settings = dict(given.settings)
+    execution = given.execution
     if settings.pop("trace", False):
         raise ArgumentError("compare keeps no traces; pass trace=True to dectool.solve")
     if settings.pop("on_record", None) is not None:

@@ -189,7 +189,8 @@ def _is_header(
     search: Callable[[str], Iterable[Record]],
 ) -> bool:
     """Return whether the first record is a header, by comparing its cell types with the rest."""
-    line, first = rows[0][0], rows[0][1][:width]
+    line = rows[0][0]
+    first = rows[0][1][:width]
     rest = [cells for _, cells in rows[1:] if len(cells) >= width]
     numbers = [is_number(cell) for cell in first]
     named = [j for j, cell in enumerate(first) if not numbers[j] and not is_missing(cell)]
