@@ -14,6 +14,7 @@ import mmap
 import os
 import stat
 import sys
+import weakref
 from ctypes import c_int, c_long, c_size_t, c_void_p
 from functools import cache
 from typing import Any, NamedTuple
@@ -63,6 +64,8 @@ class SharedMemory:
             os.close(self._descriptor)
             raise
         self.place = MemoryHandle(os.getpid(), self._descriptor, size, mark)
+        # Existing mappings stay valid. A __del__ could run after the exit has cleared this module.
+        weakref.finalize(self, os.close, self._descriptor).atexit = False
 
     def move_to(self, address: int, flags: int) -> None:
         """Map the memory over pages that the caller owns, and release ``map``.
@@ -75,11 +78,6 @@ class SharedMemory:
         if _load_libc().mmap(address, self.place.size, *mode, self._descriptor, 0) != address:
             raise _last_os_error()
         self.map = None
-
-    def __del__(self) -> None:
-        """Close the descriptor; existing mappings stay valid."""
-        if hasattr(self, "place"):
-            os.close(self._descriptor)
 
 
 def attach(place: MemoryHandle) -> Any:
