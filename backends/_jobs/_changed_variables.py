@@ -19,7 +19,7 @@ import os
 import re
 import sys
 import warnings
-from collections.abc import Callable, Collection, Container, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import _lru_cache_wrapper, partial
 from pathlib import Path
@@ -153,24 +153,14 @@ class Imports:
         self, variables: Variables, changes: Changes, per_rank: set[Location]
     ) -> list[tuple[Any, list[Entry]]]:
         """Return the cached functions of a job, each with its results if ranks would get others."""
-        locations = {id(value): location for location, value in variables.values.items()}
-        # A function inside a variable that stays is the rank's own, and has no name there.
-        staying = (
-            variables.digests[location] for location in variables.digests.keys() - changes.values
-        )
-        hidden = {id(code) for digest in staying for code in digest.code}
         caches: dict[Any, list[Entry]] = {}
         filled = []
-        for key, function in variables.code.items():
-            if type(function) is not _lru_cache_wrapper:
-                continue
-            if key in locations:
-                caches[locations[key]] = []
-            elif key in hidden or not goes_by_value(function):
-                continue
+        for cached, function in _locate_caches(variables, changes):
+            if cached is not function:
+                caches[cached] = []
             entries = [*list_entries(function)]
             if entries and not (digest := Digest(entries, variables.modules)).local:
-                filled.append((locations.get(key, function), function, entries, digest.text))
+                filled.append((cached, function, entries, digest.text))
         calls = [(cached, [entry[:2] for entry in entries]) for cached, _, entries, _ in filled]
         texts = self._recompute(calls, changes._replace(caches=[*caches.items()])) if calls else []
         for (cached, function, entries, text), other in zip(filled, texts, strict=True):
@@ -262,6 +252,33 @@ class Imports:
         """Return whether a rank's host has another version of a file that the import reads."""
         call = partial(_hash_files, sorted(self._files))
         return {*call_on_ranks(call)} != {call()}
+
+
+def add_cached_results(variables: Variables, changes: Changes) -> Changes:
+    """Return the changes with all results of the job's cached functions that can be sent."""
+    caches = []
+    for cached, function in _locate_caches(variables, changes):
+        entries = [*list_entries(function)]
+        if entries and not Digest(entries, variables.modules, reads_arrays=False).local:
+            caches.append((cached, entries))
+    return changes._replace(caches=caches)
+
+
+def _locate_caches(variables: Variables, changes: Changes) -> Iterator[tuple[Any, Any]]:
+    """Yield each cached function of a job as ``Changes.caches`` names it, and the function."""
+    locations = {id(value): location for location, value in variables.values.items()}
+    # A function inside a variable that stays is the rank's own, and has no name there.
+    staying = (
+        variables.digests[location] for location in variables.digests.keys() - changes.values
+    )
+    hidden = {id(code) for digest in staying for code in digest.code}
+    for key, function in variables.code.items():
+        if type(function) is not _lru_cache_wrapper:
+            continue
+        if key in locations:
+            yield locations[key], function
+        elif key not in hidden and goes_by_value(function):
+            yield function, function
 
 
 def _list_differences(

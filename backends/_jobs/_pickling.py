@@ -121,6 +121,8 @@ def _renew_cache(function: Any, entries: list[Entry], version: int) -> None:
         function.cache_clear()
         add_entries(function, entries)
         _versions[function] = version
+        if entries:  # the worker of an executor runs later jobs too
+            _undo.callback(function.cache_clear)
 
 
 def pack_job(

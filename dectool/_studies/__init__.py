@@ -14,5 +14,6 @@ to ``runs/old/`` before a new one takes its place.
 **Users' caches.** A run inherits the files of earlier runs that have filled a user's cache
 (``_cached_files``). ``_cached_results`` is the only place that empties a user's
 ``functools.cache``, by what ``_cache_reads`` finds. It sends the results that it keeps to the
-workers, and each run stores their hashes.
+workers, and each run stores their hashes. ``compare`` keeps all results, which ``_dispatch`` sends
+and ``_given_results`` hashes.
 """

@@ -32,7 +32,7 @@ from dectool._user_code.hashing._hashing import Hasher
 from dectool._utils._warnings import Advice, warn
 from dectool.backends._jobs._pickling import dumps
 
-_MOST_ENTRIES = 1000
+MOST_ENTRIES = 1000
 """Number of a cache's entries that are hashed."""
 _LARGE = 1 << 24
 """Number of elements above which an array is hashed by a sample."""
@@ -113,7 +113,7 @@ def follow_caches(
 def _check(function: Any, *, is_stored: bool, is_loop: bool) -> None:
     """Empty a cache if it may be outdated, and note the results that the user has added."""
     cache = _caches.setdefault(function, _Cache())
-    used = _read_variables(function)
+    used = fingerprint_function(function)
     cache.has_outside_results |= function.cache_info().misses != cache.misses
     if not is_loop:
         _note_outside_results(function)
@@ -131,7 +131,7 @@ def _check(function: Any, *, is_stored: bool, is_loop: bool) -> None:
     _note_variables(function, used)
 
 
-def _read_variables(function: Any) -> Fingerprint:
+def fingerprint_function(function: Any) -> Fingerprint:
     """Return the fingerprint of a function; if it has none, one that equals no other."""
     try:
         return Fingerprint(function.__wrapped__, reads_generators=False)
@@ -192,7 +192,7 @@ def _note_end(function: Any, *, is_stored: bool, is_loop: bool) -> None:
     """Note what the runs of a study have changed, which is no edit for the next study."""
     cache = _caches[function]
     if function.cache_info().misses != cache.misses:
-        _note_variables(function, _read_variables(function))
+        _note_variables(function, fingerprint_function(function))
     if is_loop:
         return
     checksums = _hash_entries(function)
@@ -215,10 +215,10 @@ def _name(function: Any) -> str:
 def _hash_entries(function: Any, *, only_new: bool = False) -> dict[str, str]:
     """Return the hash of each result by that of its arguments; optionally, reuse earlier ones."""
     cache = _caches[function]
-    hasher = Hasher(_list_sampled_parts, os.getcwd())
+    hasher = Hasher(list_sampled_parts, os.getcwd())
     seen = {}
     hashes = {}
-    for entry in itertools.islice(list_entries(function), _MOST_ENTRIES):
+    for entry in itertools.islice(list_entries(function), MOST_ENTRIES):
         ids = tuple(map(id, (*entry.args, *entry.kwargs.values(), entry.result)))
         if only_new and cache.seen.get(ids) in cache.hashes:
             call = seen[ids] = cache.seen[ids]
@@ -232,7 +232,7 @@ def _hash_entries(function: Any, *, only_new: bool = False) -> dict[str, str]:
     return hashes
 
 
-def _list_sampled_parts(value: Any) -> Iterator[Any]:
+def list_sampled_parts(value: Any) -> Iterator[Any]:
     """Yield the parts of a value, but only a sample of a large array, which may be on disk."""
     if _is_dense(value) and (size := math.prod(value.shape)) > _LARGE:
         flat = value.flat if isinstance(value, np.ndarray) else value.reshape(-1)
@@ -254,7 +254,7 @@ def _name_functions(call: Any) -> dict[tuple[str, int], Any]:
     for function in _cached_files.find_cached_functions([call]):
         if function not in _caches:  # this is a worker, or a run has imported its module
             _caches[function] = _Cache()
-            _note_variables(function, _read_variables(function))
+            _note_variables(function, fingerprint_function(function))
         name = str(getattr(function, "__name__", "a function"))
         counts[name] += 1
         named[name, counts[name]] = function

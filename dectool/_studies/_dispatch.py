@@ -20,6 +20,7 @@ from dectool._user_code._mutable_parts import list_state
 from dectool._user_code._variables import Changes, Variables
 from dectool._user_code.hashing._fingerprint import Variable
 from dectool._utils._warnings import warn
+from dectool.backends._jobs._changed_variables import add_cached_results
 from dectool.backends._jobs._manifest import Manifest, create_manifest, find_used, name_variables
 from dectool.backends._jobs._pickling import dumps, pack_code, unpack_code
 from dectool.backends._jobs._worker_messages import Job, Part
@@ -50,11 +51,15 @@ class Dispatcher:
     Args:
         jobs: Functions that return an outcome.
         parts: What the jobs consist of, by the name of its argument, for error messages.
+        sends_caches: Whether the workers get the results of the user's cached functions.
     """
 
-    def __init__(self, jobs: Sequence[Job], parts: Mapping[str, Any]) -> None:
+    def __init__(
+        self, jobs: Sequence[Job], parts: Mapping[str, Any], *, sends_caches: bool
+    ) -> None:
         self._jobs = jobs
         self._parts = parts
+        self._sends_caches = sends_caches
         self._manifest = create_manifest(find_used(jobs))
         self._changes: Changes | None = None
 
@@ -78,6 +83,7 @@ class Dispatcher:
             )
         remaining = list(range(len(self._jobs)))
         while remaining:
+            self._add_caches(variables)
             numbers = list(remaining)
             differences: Sequence[Variable] = ()
             jobs = [partial(run, self._manifest, self._jobs[number]) for number in numbers]
@@ -115,6 +121,11 @@ class Dispatcher:
         self._changes = variables.select(sent | new)
         return not new <= sent
 
+    def _add_caches(self, variables: Variables) -> None:
+        assert self._changes is not None
+        if self._sends_caches:
+            self._changes = add_cached_results(variables, self._changes)
+
     def run_on_executor(self, executor: Any, root: Path | None) -> Results:
         """Yield the results from an executor, where a value such as a device may rightly differ.
 
@@ -122,6 +133,7 @@ class Dispatcher:
         """
         check_executor(executor)
         self._changes = find_changes(self._jobs, with_caches=False)
+        self._add_caches(Variables(self._jobs))
 
         def create_call(number: int, payload: Payload | None = None) -> Job:
             payload = payload or Payload(self._pack([self._jobs[number]]))

@@ -18,6 +18,7 @@ from dectool._runtime._pool import TIMEOUT
 from dectool._studies._batch import Batch
 from dectool._studies._dispatch import Dispatcher
 from dectool._studies._earlier_runs import EarlierRuns
+from dectool._studies._given_results import hash_given_results
 from dectool._studies._launcher_tasks import TaskStudy
 from dectool._studies._progress import StudyProgress
 from dectool._studies._run_locks import Slot, run_share, would_join
@@ -40,6 +41,7 @@ class Execution:
 
     ``joins_job`` is whether its runs use the tasks of a launcher; ``None`` if only they can tell.
     ``shares_runs`` is whether other processes may make its runs too, which then write no files.
+    ``follows_caches`` is whether its jobs handle the user's cached functions themselves.
     ``name`` is the label of its progress bar.
     """
 
@@ -49,6 +51,7 @@ class Execution:
     directory: str | os.PathLike[str] | None = None
     joins_job: bool | None = False
     shares_runs: bool = False
+    follows_caches: bool = False
     name: str = "compare"
     _shared: StudyProgress | None = field(default=None, repr=False, compare=False)
     _models: dict[str, Outcome] = field(default_factory=dict, repr=False, compare=False)
@@ -99,11 +102,13 @@ class Execution:
         run_batch = partial(
             Execution.run_batch, finish=finish, parts=parts, failed=failed, workers=workers
         )
-        if self.joins_job is not False and self.executor is None and would_join():
-            return TaskStudy(self, trials, failed).run(run_batch)
-        with self.lock():
-            places = self.find_places(trials)
-            return run_batch(self, trials, places, self.find_stored(trials, places))
+        is_hashed = self.directory is not None and not self.follows_caches
+        with hash_given_results(trials, [*parts.values()] if is_hashed else []) as trials:
+            if self.joins_job is not False and self.executor is None and would_join():
+                return TaskStudy(self, trials, failed).run(run_batch)
+            with self.lock():
+                places = self.find_places(trials)
+                return run_batch(self, trials, places, self.find_stored(trials, places))
 
     def join_job(self, sizes: Iterable[int], options: Mapping[str, Any]) -> Execution:
         """Return the execution for runs of some sizes, with arguments of :func:`dectool.run`.
@@ -219,9 +224,10 @@ class Execution:
     ) -> Results:
         """Yield the index and the result of each job, as it ends."""
         count = self.count_workers(len(jobs))
+        dispatcher = partial(Dispatcher, jobs, parts, sends_caches=not self.follows_caches)
         if self.executor is not None:
-            yield from Dispatcher(jobs, parts).run_on_executor(self.executor, self._root)
+            yield from dispatcher().run_on_executor(self.executor, self._root)
         elif count > 1 or workers.is_single_use:
-            yield from Dispatcher(jobs, parts).run_on_workers(workers, count)
+            yield from dispatcher().run_on_workers(workers, count)
         else:
             yield from enumerate(jobs)  # each runs here, when its result is asked for

@@ -86,6 +86,9 @@ _KEPT = "kept"
 _GIVEN = "given"
 """The entry with the names of those among them that no stored run has computed, as JSON."""
 
+_GIVEN_RESULTS = "given_results"
+"""The entry of an outcome with ``Trial.given_results``."""
+
 _FORMAT = 2
 """Has x in a file of its own; a result without such a file is saved in format 1."""
 _INLINE = 256 << 10
@@ -183,6 +186,7 @@ def describe_unkeyed(trial: Trial, *, searches_job: bool = True) -> Outcome:
     """Return the entries by which a stored outcome is repeated although its key is the same."""
     kept, given = trial.cached
     entries = {_OPTIMA: trial.optima, _KEPT: kept, _GIVEN: json.dumps(given) if given else ""}
+    entries[_GIVEN_RESULTS] = trial.given_results
     if searches_job:
         used = find_used(trial.job)
         # The key of a problem covers its layers.
@@ -405,6 +409,8 @@ def _compare_unkeyed(stored: Outcome, unkeyed: Outcome) -> str:
     optima = unkeyed.get(_OPTIMA, "")
     if stored.get(_OPTIMA, optima) != optima:
         return "another optimum or optimal_value is assigned to the problem"
+    if stored.get(_GIVEN_RESULTS) != unkeyed.get(_GIVEN_RESULTS):
+        return "a cached function holds other results"
     kept = unkeyed.get(_KEPT, {})
     given = json.loads(stored.get(_GIVEN, "[]"))
     for name, used in stored.get(CACHED, {}).items():

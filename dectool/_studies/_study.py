@@ -127,6 +127,8 @@ def study(
     columns = check_across(across)
     methods = check_tune(tune, columns)
     checked_seeds = check_seeds(seeds)
-    execution = Execution(processes, executor, progress, directory, name="study")
+    execution = Execution(
+        processes, executor, progress, directory, follows_caches=True, name="study"
+    )
     with UsersTraceback(), one_thread():
         return run_experiment(experiment, methods, columns, checked_seeds, execution)

@@ -42,6 +42,7 @@ class Trial(NamedTuple):
         optima: The result of ``hash_optima`` for a solve that is stored.
         cached: The hashes of the results that the user's caches hold, by name, and the names of
             those that no stored run has computed; see ``_cached_results.py``.
+        given_results: In ``compare``, the hash of the cached results that no run has computed.
         shared: Large parts of the job that other trials have too, and that are hashed only once.
     """
 
@@ -53,4 +54,5 @@ class Trial(NamedTuple):
     measure_model: Callable[[Path | None], Outcome] | None = None
     optima: str = ""
     cached: tuple[Mapping[str, str], Sequence[str]] = ({}, ())
+    given_results: str = ""
     shared: Sequence[Any] = ()
