@@ -44,7 +44,7 @@ def run_in_memory(file, rounds, cuts, inputs, order):
         flow = trace_rounds(rounds, rank, size, tuple(cuts.tolist()), reduces=True)
         buffers[rank] = SharedBuffer(file, file, data[rank], flow, rank)
     offsets = {rank: buffer.offsets for rank, buffer in buffers.items()}
-    leases = [buffer.lasting for buffer in buffers.values()]
+    leases = [buffer.leased_blocks for buffer in buffers.values()]
     for rank in order:
         buffers.pop(rank).complete(offsets, "sum", "float32")
         # The rank's next call overwrites the memory that it has freed.

@@ -1,6 +1,6 @@
 """The backend "sim-processes": one process per rank, with the simulator as their clock.
 
-Each simulated rank is a stand-in (``_proxy``) that executes the calls of its process
+Each simulated rank is a proxy (``_proxy``) that executes the calls of its process
 (``_remote_calls``) on phantoms, so times and bytes are those of "sim". The values pass between the
 processes (``_values``, ``_dataflow``) through one file in memory (``_shared_file``).
 

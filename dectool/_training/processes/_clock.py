@@ -74,7 +74,7 @@ class RemoteClock(CollectiveClock):
     # -- running ahead -----------------------------------------------------------------------------
 
     def run_ahead(self, directory: str) -> None:
-        """Let a script compute beside other ranks; its output passes through a directory.
+        """Let a script compute in parallel with others; its output passes through a directory.
 
         Not with faults, since a rank must do nothing after the simulated time of its crash. Rank 0
         runs alone until it first waits for another: it fills the caches that the others read,
@@ -145,7 +145,7 @@ class RemoteClock(CollectiveClock):
                 self.peer.flush()
 
     def note_overlap(self) -> None:
-        """Note communication that goes on beside the program, and may slow its computations."""
+        """Note communication that overlaps with the program, and may slow its computations."""
         if self._is_ahead and self.has_device:
             self.peer.state = self.peer.state._replace(is_exact=False)
 

@@ -29,7 +29,7 @@ from dectool._training.processes._remote_calls import (
 )
 from dectool._utils._unpickling import create_unpickler
 
-_QUIET = 0.2
+_OUTPUT_DELAY = 0.2
 """Time without a message after which the output of a computing rank is shown [s]."""
 
 _NO_CONVERSATION = 0
@@ -77,7 +77,7 @@ class Dispatcher:
         """Wait for messages of any process; the one that the simulator needs gets the next core."""
         if needed in self._queue:
             self._queue.move_to_end(needed, last=False)
-        if not (ready := self._running.select(_QUIET)) and not needed.has_unread:
+        if not (ready := self._running.select(_OUTPUT_DELAY)) and not needed.has_unread:
             # Measured first: what was written before a moment without a message precedes the next.
             files = needed.output.measure()
             if not self._running.select(0):
@@ -150,8 +150,8 @@ class SimulatorPeer(Endpoint):
         return bool(self._received)
 
     def conversation(self) -> int:
-        line = greenlet.getcurrent()
-        return getattr(line, "conversation", id(line))
+        task = greenlet.getcurrent()
+        return getattr(task, "conversation", id(task))
 
     def follow_task(self, conversation: int, promises: dict[int, Any]) -> None:
         """Execute the calls of a rank's background task, with the objects that it was promised."""

@@ -32,7 +32,7 @@ class Entry:
         layout: Their layout.
         channel: That of the collective.
         offsets: Where the other ranks find each buffer in the shared file.
-        lease: That of those blocks.
+        lease: Keeps those blocks from being reused.
 
     Attributes:
         is_different: Whether its arrays differ from those of the first rank that has entered.
@@ -61,14 +61,14 @@ class Entry:
 
 @final
 class Expectation:
-    """A receive: the receipts of the message's arrival, and of its posting."""
+    """A receive request, which tracks both the arrival and the posting of its message."""
 
     def __init__(self, arrival: Receipt, posting: Receipt | None) -> None:
         self.arrival = arrival
         self.posting = posting
 
 
-class _Meeting(NamedTuple):
+class _PendingCollective(NamedTuple):
     """The ranks that have entered a collective, and how to answer those that wait for all."""
 
     entries: dict[int, Entry]
@@ -86,14 +86,14 @@ class Exchange:
 
     Attributes:
         mailbox: Has each message from the moment it is posted.
-        watchers: What to call when the message of a receipt is posted.
-        meetings: The collectives that not all ranks have entered, by channel and first rank.
+        watchers: What to call when the message of a pending receive is posted.
+        collectives: Those that not all ranks have entered, by channel and first rank.
     """
 
     def __init__(self) -> None:
         self.mailbox = Mailbox(0.0)
         self.watchers: dict[Receipt, Callable[[], None]] = {}
-        self.meetings: dict[tuple[Channel, int], _Meeting] = {}
+        self.collectives: dict[tuple[Channel, int], _PendingCollective] = {}
 
 
 def _to_arrival(pending: Receipt | Expectation) -> Receipt:
@@ -124,8 +124,8 @@ class StandIn:
     ) -> Any:
         """Start the task of a conversation; the keys are the promises of its group and clock."""
 
-        def follow(twin: SimOperations) -> None:
-            self._peer.follow_task(conversation, {ops_key: twin, clock_key: twin.clock})
+        def follow(task_ops: SimOperations) -> None:
+            self._peer.follow_task(conversation, {ops_key: task_ops, clock_key: task_ops.clock})
 
         return ops.background(follow)
 
@@ -189,61 +189,63 @@ class StandIn:
         cuts: Sequence[Any] | None,
     ) -> tuple[dict[int, Any], Reference]:
         """Time the rounds of a collective; return where the inputs are that its result needs."""
-        meeting = self._enter(ops, entry, is_ahead)
+        collective = self._enter(ops, entry, is_ahead)
         try:
             ops.follow_rounds(rounds, entry.buffers, dtypes, op, entry.channel, entry.layout, cuts)
         finally:
-            meeting.answers.pop(ops.rank, None)
-        return _conclude(meeting, ops.rank)
+            collective.answers.pop(ops.rank, None)
+        return _conclude(collective, ops.rank)
 
     def trade_rows(
         self, ops: SimOperations, entry: Entry, is_ahead: bool
     ) -> tuple[dict[int, Any], Reference]:
         """Time the rounds in which each rank sends each other a row; return where those are."""
         assert entry.layout is not None
-        meeting = self._enter(ops, entry, is_ahead)
+        collective = self._enter(ops, entry, is_ahead)
         try:
             ops.trade_rows(entry.buffers, entry.layout, entry.channel)
         finally:
-            meeting.answers.pop(ops.rank, None)
-        return _conclude(meeting, ops.rank)
+            collective.answers.pop(ops.rank, None)
+        return _conclude(collective, ops.rank)
 
-    def _enter(self, ops: SimOperations, entry: Entry, is_ahead: bool) -> _Meeting:
+    def _enter(self, ops: SimOperations, entry: Entry, is_ahead: bool) -> _PendingCollective:
         """Add a rank to a collective; the last one answers all that are ahead."""
-        meetings = self._exchange.meetings
+        collectives = self._exchange.collectives
         key = entry.channel, ops.world(0)
-        meeting = meetings.setdefault(key, _Meeting({}, {}))
-        meeting.entries[ops.rank] = entry
+        collective = collectives.setdefault(key, _PendingCollective({}, {}))
+        collective.entries[ops.rank] = entry
         if is_ahead:
-            meeting.answers[ops.rank] = partial(self._peer.answer_early, self._peer.conversation())
-        first = next(iter(meeting.entries.values()))
+            collective.answers[ops.rank] = partial(
+                self._peer.answer_early, self._peer.conversation()
+            )
+        first = next(iter(collective.entries.values()))
         if entry.describe_arrays() == first.describe_arrays():
             entry.layout = first.layout  # rounds compare identical layouts fastest
         else:
             entry.is_different = True
-        if len(meeting.entries) == ops.size:
-            del meetings[key]
+        if len(collective.entries) == ops.size:
+            del collectives[key]
             # If the arrays differ, the rounds report it.
-            if not any(other.is_different for other in meeting.entries.values()):
-                description = meeting.describe()
-                for answer in meeting.answers.values():
+            if not any(other.is_different for other in collective.entries.values()):
+                description = collective.describe()
+                for answer in collective.answers.values():
                     answer(description)
-        return meeting
+        return collective
 
 
-def _conclude(meeting: _Meeting, rank: int) -> tuple[dict[int, Any], Reference]:
+def _conclude(collective: _PendingCollective, rank: int) -> tuple[dict[int, Any], Reference]:
     """Return the answer of a rank whose rounds have ended; all that it depends on have entered.
 
     Raises:
         ContractError: Ranks have passed different arrays, which its own rounds have not shown.
     """
-    own = meeting.entries[rank]
-    for other, entry in meeting.entries.items():
-        if (own.is_different or entry.is_different) and (
-            entry.describe_arrays() != own.describe_arrays()
+    local = collective.entries[rank]
+    for other, entry in collective.entries.items():
+        if (local.is_different or entry.is_different) and (
+            entry.describe_arrays() != local.describe_arrays()
         ):
-            who = f"rank {rank} and rank {other} in {own.channel[-2]}"
-            if own.layout is not None:
-                same_layout(own.layout, entry.layout, who)
-            raise ContractError(f"{who} passed arrays of different sizes")
-    return meeting.describe()
+            description = f"rank {rank} and rank {other} in {local.channel[-2]}"
+            if local.layout is not None:
+                same_layout(local.layout, entry.layout, description)
+            raise ContractError(f"{description} passed arrays of different sizes")
+    return collective.describe()

@@ -51,12 +51,12 @@ class _Outstanding(Pending):
     """A receive or a background task, whose value this process gets regardless of time.
 
     Attributes:
-        receipt: That of its time, in the simulator.
+        request: The request in the simulator, which determines its completion time.
         is_done: Whether it has its ``value``: a parcel, or the task's result.
         on_done: Called at that moment.
     """
 
-    receipt: Proxy
+    request: Proxy
 
     def __init__(self) -> None:
         self.value: Any = None
@@ -76,15 +76,15 @@ def _complete_all(receives: Sequence[_Outstanding], parcels: Sequence[Message]) 
         receive.complete(parcel)
 
 
-def _to_receipt(pending: Pending) -> Any:
-    return pending.receipt if type(pending) is _Outstanding else pending
+def _to_request(pending: Pending) -> Any:
+    return pending.request if type(pending) is _Outstanding else pending
 
 
 class RemoteOperations(Calibrated):
     """Operations whose times, counters and faults are those of a mirror in the simulator.
 
     Attributes:
-        file: The memory through which values travel.
+        file: The memory through which values are sent.
         device_memory: That for the values on a GPU, unless they pass through the host.
     """
 
@@ -102,8 +102,8 @@ class RemoteOperations(Calibrated):
         """The same group in the simulator; that of a subgroup is created on first use."""
         mirror, context, members = self.mirrored
         if context is not self.context:
-            places = [members.index(self.world(rank)) for rank in range(self.size)]
-            self.mirror = self.clock.create(mirror, "subgroup", places, self.context)
+            parent_ranks = [members.index(self.world(rank)) for rank in range(self.size)]
+            self.mirror = self.clock.create(mirror, "subgroup", parent_ranks, self.context)
         return self.mirrored[0]
 
     @mirror.setter
@@ -162,7 +162,7 @@ class RemoteOperations(Calibrated):
         channel: Channel,
         mine: Message,
     ) -> list[Pending]:
-        """Send messages, with one copy of each; return the receipts of one from each source."""
+        """Send messages, with one copy of each; return a receive request for each source."""
         messages = {id(message): message for _, message in sends}
         parcels = {key: self._write(message) for key, message in messages.items()}
         for dest, message in sends:
@@ -170,11 +170,11 @@ class RemoteOperations(Calibrated):
         return self._expect_all([source for source, _ in likes], channel)
 
     def expect(self, source: int, channel: Channel) -> Pending:
-        """Return the receipt of the next message from ``source`` on ``channel``."""
+        """Return a receive request for the next message from ``source`` on ``channel``."""
         return self._expect_all([source], channel)[0]
 
     def find_sender(self, channel: Channel, until: float) -> int | None:
-        """Wait until a time [s] for a message that no receipt expects; return its source."""
+        """Wait until a time [s] for a message with no posted receive; return its source."""
         clock = self.clock
         clock.prepare_wait()
         source: int | None = self.mirror.call("find_sender", channel, until)
@@ -183,19 +183,19 @@ class RemoteOperations(Calibrated):
         return source
 
     def _expect_all(self, sources: Sequence[int], channel: Channel) -> list[Pending]:
-        """Return the receipts of messages that are waited for together."""
+        """Return the receive requests for messages that are waited for together."""
         clock = self.clock
-        receipts = [
+        requests = [
             clock.create(clock.stand_in, "expect", self.mirror, source, channel)
             for source in sources
         ]
-        if not (clock.peer.runs_ahead and receipts):
-            return cast("list[Pending]", receipts)
+        if not (clock.peer.runs_ahead and requests):
+            return cast("list[Pending]", requests)
         clock.note_overlap()
-        receives = [_Outstanding() for _ in receipts]
-        for receive, receipt in zip(receives, receipts, strict=True):
-            receive.receipt = receipt
-        clock.tell(clock.stand_in, "watch", receipts, Reference(partial(_complete_all, receives)))
+        receives = [_Outstanding() for _ in requests]
+        for receive, request in zip(receives, requests, strict=True):
+            receive.request = request
+        clock.tell(clock.stand_in, "watch", requests, Reference(partial(_complete_all, receives)))
         return [*receives]
 
     def wait(self, pending: Sequence[Pending]) -> list[Any]:
@@ -205,7 +205,7 @@ class RemoteOperations(Calibrated):
         if clock.peer.runs_ahead:
             contents = self._wait_for_values(cast("Sequence[_Outstanding]", pending))
         else:
-            arrived = clock.stand_in.call("wait", self.mirror, [*map(_to_receipt, pending)])
+            arrived = clock.stand_in.call("wait", self.mirror, [*map(_to_request, pending)])
             # A task's result has stayed here.
             contents = [
                 item.value if type(item) is _Outstanding and content is None else content
@@ -217,7 +217,7 @@ class RemoteOperations(Calibrated):
         """Return the values once they exist, while the simulator lets their time pass."""
         clock = self.clock
         peer = clock.peer
-        arguments = self.mirror, [item.receipt for item in pending]
+        arguments = self.mirror, [item.request for item in pending]
         missing = {item for item in pending if not item.is_done}
         conversation = peer.conversation()
 
@@ -243,14 +243,14 @@ class RemoteOperations(Calibrated):
     def ready(self, pending: Sequence[Pending]) -> bool:
         """Return whether all are complete at the rank's clock."""
         clock = self.clock
-        receipts = [*map(_to_receipt, pending)]
-        if not (done := bool(clock.after_work(clock.stand_in, "ready", self.mirror, receipts))):
+        requests = [*map(_to_request, pending)]
+        if not (done := bool(clock.after_work(clock.stand_in, "ready", self.mirror, requests))):
             clock.stopwatch.poll(clock.latest, idle=_IDLE * clock.stopwatch.measured)
         return done
 
     def arrived(self, pending: Pending) -> bool:
-        """Return whether a receipt is complete now, without letting other ranks catch up."""
-        return bool(self.clock.stand_in.call("arrived", self.mirror, _to_receipt(pending)))
+        """Return whether a request is complete now, without letting other ranks catch up."""
+        return bool(self.clock.stand_in.call("arrived", self.mirror, _to_request(pending)))
 
     def post_uncounted(self, message: Message, dest: int, channel: Channel) -> None:
         """Leave a message for a rank, outside the simulated network."""
@@ -273,7 +273,7 @@ class RemoteOperations(Calibrated):
         cuts: Sequence[Any] | None,
     ) -> Sequence[Buffer]:
         """Compute the result of all rounds in shared memory, while the simulator times them."""
-        # After a loss, the process must decide how the rounds go on.
+        # After a loss, the process must decide how the rounds continue.
         if self.loses or (memory := self._select_memory(data)) is None:
             return super().follow_rounds(rounds, data, dtypes, op, channel, layout, cuts)
         with self.clock.stopwatch.set_aside():
@@ -283,9 +283,9 @@ class RemoteOperations(Calibrated):
                 bounds = tuple(blocks.tolist())
                 flow = trace_rounds(rounds, self.rank, self.size, bounds, reduces=op is not None)
                 buffers.append(_values.SharedBuffer(self.file, memory, array, flow, self.rank))
-        lease = _values.Lease([block for buffer in buffers for block in buffer.lasting])
+        lease = _values.Lease([block for buffer in buffers for block in buffer.leased_blocks])
         entry = Entry(data, layout, channel, [buffer.offsets for buffer in buffers], lease)
-        offsets, _leases = self._meet("follow_rounds", entry, rounds, dtypes, op, cuts)
+        offsets, _leases = self._enter_collective("follow_rounds", entry, rounds, dtypes, op, cuts)
         with self.clock.stopwatch.set_aside():
             for index, (buffer, dtype) in enumerate(zip(buffers, dtypes, strict=True)):
                 buffer.complete({rank: row[index] for rank, row in offsets.items()}, op, dtype)
@@ -299,9 +299,9 @@ class RemoteOperations(Calibrated):
             return super().trade_rows(buffers, layout, channel)
         with self.clock.stopwatch.set_aside():
             blocks = _values.write_arrays(memory, buffers)
-        own_offsets = [block.offset for block in blocks]
-        entry = Entry(buffers, layout, channel, own_offsets, _values.Lease(blocks))
-        offsets, _leases = self._meet("trade_rows", entry)
+        local_offsets = [block.offset for block in blocks]
+        entry = Entry(buffers, layout, channel, local_offsets, _values.Lease(blocks))
+        offsets, _leases = self._enter_collective("trade_rows", entry)
         received = []
         with self.clock.stopwatch.set_aside():
             for source in range(self.size):
@@ -312,7 +312,9 @@ class RemoteOperations(Calibrated):
             memory.flush()
         return received
 
-    def _meet(self, method: str, entry: Entry, *args: Any) -> tuple[dict[int, Any], Proxy]:
+    def _enter_collective(
+        self, method: str, entry: Entry, *args: Any
+    ) -> tuple[dict[int, Any], Proxy]:
         """Enter a collective; return the ranks' offsets, and what keeps them valid."""
         clock = self.clock
         clock.prepare_wait()
@@ -344,7 +346,7 @@ class RemoteOperations(Calibrated):
         conversation = peer.open_conversation()
         keys = mirror.key, twin.clock.mirror.key
         clock.prepare_send()
-        task.receipt = clock.create(clock.stand_in, "start_task", parent, conversation, *keys)
+        task.request = clock.create(clock.stand_in, "start_task", parent, conversation, *keys)
         clock.note_overlap()
         peer.start(conversation, run)
         return task
@@ -426,8 +428,8 @@ class RemoteCell(Cell):
     def __init__(self, mirror: Proxy) -> None:
         self.mirror = mirror
         self.buffers = tuple(
-            _map_file(*one, unlink=True) if isinstance(one, tuple) else one
-            for one in mirror.peer.apply(_share, mirror)
+            _map_file(*description, unlink=True) if isinstance(description, tuple) else description
+            for description in mirror.peer.apply(_share, mirror)
         )
 
 
@@ -491,9 +493,9 @@ class RemoteStore(Store):
 
     def reconnect(self) -> bool:
         """Replace the part that this rank had before a crash; return whether there was one."""
-        if found := bool(self.mirror.call("reconnect")):
+        if had_part := bool(self.mirror.call("reconnect")):
             self._find_slots()
-        return found
+        return had_part
 
     def read_mean(self, source: int, number: int, into: Sequence[Buffer]) -> Pending:
         """Request the mean of a rank's slots; the simulator needs only the size of ``into``."""

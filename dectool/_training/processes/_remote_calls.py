@@ -31,10 +31,10 @@ from dectool._utils._unpickling import create_unpickler, unpickle
 from dectool.communicator._timeline import Timeline
 from dectool.errors import BackendError
 
-_UNMOVED = 2.0
+_BLOCKED_AFTER = 2.0
 """Time at one instruction after which a program counts as blocked, as it may be in a lock [s]."""
 
-_SILENT = 30.0
+_POLLING_AFTER = 30.0
 """Time without a message after which a program counts as polling in a loop of its own [s]."""
 
 
@@ -214,8 +214,8 @@ class Endpoint(abc.ABC):
         return False, key
 
     def _object_of(self, pid: Any) -> Any:
-        ours, key = pid
-        return self._objects[key] if ours else Proxy(self, key)
+        is_local, key = pid
+        return self._objects[key] if is_local else Proxy(self, key)
 
 
 @final
@@ -250,7 +250,7 @@ class RankPeer(Endpoint):
         self._thread = threading.get_ident()
         self._writing = threading.RLock()
         self._runs_since: float | None = None
-        self._place: object = None
+        self._location: object = None
         self._moved_at = 0.0
         self._seen_at = 0.0
 
@@ -317,7 +317,7 @@ class RankPeer(Endpoint):
         """Tell the simulator if the program is blocked; call it from a thread that needs a peer.
 
         The simulator would wait for the program, which waits for that thread. Each report lets it
-        go on with other ranks for one instant of simulated time.
+        continue with other ranks for one instant of simulated time.
         """
         with self._writing:
             frame = sys._current_frames().get(self._thread)
@@ -326,12 +326,12 @@ class RankPeer(Endpoint):
             now = time.monotonic()
             unseen = now - self._seen_at
             self._seen_at = now
-            if (place := (since, id(frame), frame.f_lasti)) != self._place:
-                self._place = place
+            if (location := (since, id(frame), frame.f_lasti)) != self._location:
+                self._location = location
                 self._moved_at = now
-                if now - since < _SILENT:
+                if now - since < _POLLING_AFTER:
                     return
-            elif frame.f_globals is vars(threading) or now - self._moved_at > _UNMOVED:
+            elif frame.f_globals is vars(threading) or now - self._moved_at > _BLOCKED_AFTER:
                 self.stopwatch.exclude(unseen)
             else:
                 return
@@ -421,8 +421,8 @@ class RankPeer(Endpoint):
             while turn is None:  # a task that has ended leaves the next turn to its parent
                 turn = self._next_turn()
                 if turn.conversation != conversation:
-                    line = self.waiting.get(turn.conversation)
-                    turn = (line or create_greenlet(self._begin)).switch(turn)
+                    task = self.waiting.get(turn.conversation)
+                    turn = (task or create_greenlet(self._begin)).switch(turn)
         self.stopwatch.resume()
         self._current = conversation
         del self.waiting[conversation]

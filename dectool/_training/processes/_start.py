@@ -1,4 +1,4 @@
-"""Entry point of the backend "sim-processes": starts the ranks, and stands in for them."""
+"""Entry point of the backend "sim-processes": starts the ranks, and acts as their proxy."""
 
 from __future__ import annotations
 
@@ -60,10 +60,10 @@ from dectool.sim._start import run_sim
 from dectool.sim.faults._plan import FaultPlan
 from dectool.topology._study_seed import use_study_seeds
 
-_SMALLEST = 20 << 20
-"""Memory of its own that any forked Python process soon has [byte]."""
+_MIN_PRIVATE_BYTES = 20 << 20
+"""Private memory that any forked Python process soon has [byte]."""
 
-_EXIT = 30.0
+_EXIT_TIMEOUT = 30.0
 """Time that a process which has returned gets for its exit handlers [s]."""
 
 Job = tuple[Callable[..., Any], Sequence[Any], Settings]
@@ -95,8 +95,8 @@ def run_processes(
         BackendError: A process died, or PyTorch refuses a backward pass in a forked process.
     """
     available = available_bytes()
-    _check_memory(settings.size, _SMALLEST, available)
-    count = settings.size + _most_restarts(settings)
+    _check_memory(settings.size, _MIN_PRIVATE_BYTES, available)
+    count = settings.size + _max_restarts(settings)
     processes: list[_Process] = []
     dispatcher = Dispatcher(simulation_cores())
     shared = create_file()
@@ -111,7 +111,7 @@ def run_processes(
             new = _spawn(dispatcher, shared, load, processes)
             first = next(new)
             first.wait_until_loaded()  # it shows what the others' imports will take
-            _check_memory(settings.size, first.own_bytes(), available)
+            _check_memory(settings.size, first.private_bytes(), available)
             ranks = [first, *itertools.islice(new, settings.size - 1)]
             unused = itertools.chain(ranks, itertools.islice(new, count - settings.size))
         return _simulate(processes, unused, settings, available)
@@ -147,14 +147,14 @@ def _simulate(
                 process.kill()
             process.peer.connection.close()
         for process in processes:
-            process.wait(_EXIT)
+            process.wait(_EXIT_TIMEOUT)
             process.copy_output()  # that of its exit handlers
         if outcome is None or proxy.has_stopped:
             raise RunStoppedError
     return outcome
 
 
-def _most_restarts(settings: Settings) -> int:
+def _max_restarts(settings: Settings) -> int:
     """Return a bound on the restarts, with those of ranks that are left out or lose their node."""
     if not settings.faults:
         return 0
@@ -165,14 +165,15 @@ def _most_restarts(settings: Settings) -> int:
     return (returns + min(returns, 4)) * together + 2 * settings.size * len(plan.partitions)
 
 
-def _check_memory(size: int, each: int, available: float) -> None:
-    if size * each > available:
+def _check_memory(size: int, bytes_per_rank: int, available: float) -> None:
+    if size * bytes_per_rank > available:
         error = ArgumentError(
-            f"n={size} does not fit in memory: a rank needs at least {format_size(each)}, and "
-            f"{format_size(available)} are available; use at most {int(available // each)} ranks, "
-            "a smaller model, or meta tensors with backend='sim'"
+            f"n={size} does not fit in memory: a rank needs at least "
+            f"{format_size(bytes_per_rank)}, and {format_size(available)} are available; use at "
+            f"most {int(available // bytes_per_rank)} ranks, a smaller model, or meta tensors with "
+            "backend='sim'"
         )
-        vars(error)["bytes_needed"] = size * each  # a study then runs fewer at a time
+        vars(error)["bytes_needed"] = size * bytes_per_rank  # a study then runs fewer at a time
         raise error
 
 
@@ -198,7 +199,7 @@ class _Process:
         self._loaded = isinstance(handle, BaseProcess)
         self._killed = self.failed = False
 
-    def own_bytes(self) -> int:
+    def private_bytes(self) -> int:
         """Return the memory that it does not share with the simulator."""
         return resident_bytes(self._pid) - self._inherited
 
@@ -239,13 +240,13 @@ class _Process:
 
 
 def _fork(dispatcher: Dispatcher, shared: int, earlier: Sequence[_Process], job: Job) -> _Process:
-    ours, theirs = multiprocessing.Pipe()
-    inherited = [ours, *(one.peer.connection for one in earlier)]
-    arguments = theirs, shared, inherited, job, os.getpid()
+    parent_end, child_end = multiprocessing.Pipe()
+    inherited = [parent_end, *(process.peer.connection for process in earlier)]
+    arguments = child_end, shared, inherited, job, os.getpid()
     handle = multiprocessing.get_context("fork").Process(target=_serve_forked, args=arguments)
-    with theirs, warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+    with child_end, warnings.catch_warnings(action="ignore", category=DeprecationWarning):
         handle.start()  # Python warns of other threads, such as those of a notebook
-    return _Process(ours, handle, dispatcher)
+    return _Process(parent_end, handle, dispatcher)
 
 
 def _spawn(
@@ -255,12 +256,12 @@ def _spawn(
     # Those for restarts begin while the simulation redirects process-wide state.
     env, cwd, job = dict(os.environ), os.getcwd(), pickle.dumps((sys.argv, load))
     while True:
-        ours, theirs = multiprocessing.Pipe()
+        parent_end, child_end = multiprocessing.Pipe()
         # A file, since writing to the pipe would wait for each process's imports in turn.
-        with theirs, tempfile.TemporaryFile() as file:
+        with child_end, tempfile.TemporaryFile() as file:
             file.write(job)
             file.seek(0)
-            descriptors = theirs.fileno(), shared, file.fileno()
+            descriptors = child_end.fileno(), shared, file.fileno()
             handle = subprocess.Popen(
                 build_command(_serve_spawned, *descriptors, os.getpid()),
                 stdin=subprocess.DEVNULL,
@@ -269,7 +270,7 @@ def _spawn(
                 pass_fds=descriptors,
                 start_new_session=True,
             )
-        started.append(_Process(ours, handle, dispatcher))
+        started.append(_Process(parent_end, handle, dispatcher))
         yield started[-1]
 
 
@@ -306,13 +307,13 @@ class _RankProxy:
         process.wait_until_loaded()
         ops.engine.process_state.ignore_torch()
         if ops.rank == 1:  # the others are about to set up together, as rank 0 has
-            _check_memory(self._size, self._all[0].own_bytes(), self._available)
+            _check_memory(self._size, self._all[0].private_bytes(), self._available)
         peer = process.peer
 
         def describe() -> ClockState:
             if time.perf_counter() > self._checked_at + 0.1:  # all will need what this rank does
                 self._checked_at = time.perf_counter()
-                _check_memory(self._size, process.own_bytes(), self._available)
+                _check_memory(self._size, process.private_bytes(), self._available)
             return describe_clock(ops)
 
         peer.describe_clock, peer.give_way = describe, partial(ops.engine.give_way, ops.task)
@@ -394,7 +395,7 @@ def _serve_spawned(channel: int, shared: int, job_file: int, parent: int) -> Non
 
 def _serve(connection: Connection, shared: int, job: Job) -> None:
     global _job
-    if "torch" in sys.modules:  # OpenMP's threads do not survive a fork; all ranks compute alike
+    if "torch" in sys.modules:  # OpenMP's threads do not survive a fork; all ranks use one thread
         sys.modules["torch"].set_num_threads(1)
     _job = (peer := RankPeer(connection), SharedFile(shared), *job)
     with contextlib.suppress(ConnectionClosed):
@@ -404,10 +405,10 @@ def _serve(connection: Connection, shared: int, job: Job) -> None:
 def _run(stand_in: Proxy, mirror: Proxy, clock: Proxy, rank: int) -> Any:
     peer, file, program, args, settings = _job
     _stop.check()  # a rank that has not begun has nothing to unwind
-    kind = FaultyRemoteOperations if settings.faults else RemoteOperations
+    ops_class = FaultyRemoteOperations if settings.faults else RemoteOperations
     local_size = settings.local_size or 1
-    own_clock = RemoteClock(peer, stand_in, clock, rank, settings)
-    ops = kind(rank, settings.size, own_clock, local_size=local_size)
+    remote_clock = RemoteClock(peer, stand_in, clock, rank, settings)
+    ops = ops_class(rank, settings.size, remote_clock, local_size=local_size)
     ops.file = file
     ops.mirror = mirror
     ops.network = mirror.get("network")

@@ -37,7 +37,7 @@ class Parcel(Message):
     Attributes:
         offsets: Where the data of each buffer are in shared memory.
         dtypes: Their dtypes.
-        lease: That of their blocks.
+        lease: Keeps their blocks from being reused.
     """
 
     __slots__ = ("dtypes", "lease", "offsets")
@@ -98,7 +98,7 @@ class SharedBuffer:
 
     Attributes:
         offsets: What other ranks need to know.
-        lasting: The blocks that they may read after this rank has its result.
+        leased_blocks: The blocks that they may read after this rank has its result.
     """
 
     def __init__(
@@ -116,7 +116,7 @@ class SharedBuffer:
         flags = file.allocate(flow.sums[rank])
         file.write(flags.offset, np.zeros(flow.sums[rank], np.uint8))
         self.offsets = Offsets(self._input.offset, sums.offset, flags.offset)
-        self.lasting = [sums, flags, self._input] if flow.is_read_later else [sums, flags]
+        self.leased_blocks = [sums, flags, self._input] if flow.is_read_later else [sums, flags]
 
     def complete(self, offsets: Mapping[int, Offsets], op: str | None, dtype: str) -> None:
         """Replace the input by the result, given the offsets of the ranks that it depends on."""
