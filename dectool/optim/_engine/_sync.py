@@ -96,7 +96,7 @@ class GradientSync:
     def _sends_float16(self) -> bool:
         """Return whether gradients travel in float16; the answer is the same on all ranks."""
         if (buckets := self._r.pipeline.buckets) is not None:
-            return is_float16(buckets.how.compressor)
+            return is_float16(buckets.options.compressor)
         return sends_float16_gradients(self._strategy)
 
     def average(self) -> None:

@@ -58,7 +58,7 @@ def mean(
     number = ops.count("mean with feedback")
     if ops.placement is None or not hierarchical:
         result = z if isinstance(z, Phantom) else room(z, z.shape)
-        return result, _among(ops, range(ops.size), z, result, layout, feedback, number)
+        return result, _mean_among(ops, range(ops.size), z, result, layout, feedback, number)
     mean_error = None
 
     def reduce(data: Sequence[Any], shards: Sequence[Shard]) -> None:
@@ -66,17 +66,19 @@ def mean(
         _assign(z, 0)
         for ranks, (cut,) in shards:
             if ops.rank in ranks:
-                own, result = (_part(one, int(cut[0]), int(cut[-1])) for one in (z, data[0]))
-                _assign(own, result)
-                mean_error = _among(ops, ranks, own, result, layout, feedback, number)
-                if not isinstance(own, Phantom):  # one rank carries the error of its node's mean
-                    own[...] = scale(own, ops.size / len(ranks), layout.dtypes[0])
+                local, result = (
+                    _part(buffer, int(cut[0]), int(cut[-1])) for buffer in (z, data[0])
+                )
+                _assign(local, result)
+                mean_error = _mean_among(ops, ranks, local, result, layout, feedback, number)
+                if not isinstance(local, Phantom):  # one rank carries the error of its node's mean
+                    local[...] = scale(local, ops.size / len(ranks), layout.dtypes[0])
 
     (result,) = between_nodes(ops, (z,), layout, "mean", reduce)
     return result, mean_error
 
 
-def _among(
+def _mean_among(
     ops: GroupMember,
     ranks: Sequence[int],
     z: Any,
@@ -85,33 +87,35 @@ def _among(
     feedback: Feedback,
     number: int,
 ) -> Any:
-    """Carry out the equation among some ranks; return the mean's error."""
+    """Compute the compressed mean among some ranks; return the mean's error."""
     C, draws, mean_error = feedback
-    n, me, dtype = len(ranks), ranks.index(ops.rank), layout.dtypes[0]
+    n, group_rank, dtype = len(ranks), ranks.index(ops.rank), layout.dtypes[0]
     width = -(-z.size // n)
     if not width:
         return None
-    own_bytes = width * z.itemsize
+    block_bytes = width * z.itemsize
 
     def spend_on_squeeze(nbytes: int) -> None:
         ops.clock.spend_on(C, "compress", nbytes)
         ops.clock.spend_on(C, "decompress", nbytes)
         ops.clock.spend("sum", nbytes)
 
-    def spend_on_own_block() -> None:
-        ops.clock.spend_on(C, "decompress", z.nbytes - own_bytes)
-        ops.clock.spend("sum", n * own_bytes)  # n - 1 blocks, and the mean's error
-        spend_on_squeeze(own_bytes)
+    def spend_on_local_block() -> None:
+        ops.clock.spend_on(C, "decompress", z.nbytes - block_bytes)
+        ops.clock.spend("sum", n * block_bytes)  # n - 1 blocks, and the mean's error
+        spend_on_squeeze(block_bytes)
 
     if is_on_device(z):
-        spec = MeanSpec(C, dtype, z.size, tuple(range(0, n * width + 1, width)), me, n, True)
+        spec = MeanSpec(
+            C, dtype, z.size, tuple(range(0, n * width + 1, width)), group_rank, n, True
+        )
         fits = mean_error is not None and mean_error.shape == (width,)
         previous = z.here(mean_error) if fits else z.zeros((width,))
         generators = [ops.clock.rng("compression", draws + k) for k in range(n + 1) if C.uses_rng]
-        exchange = RankExchange(ops, ranks, C.name, layout, number, spend_on_own_block)
+        exchange = RankExchange(ops, ranks, C.name, layout, number, spend_on_local_block)
         spend_on_squeeze(z.nbytes)
         error = device_arrays().compressed_mean((spec,), z, out, previous, generators, exchange)
-        ops.clock.spend_on(C, "decompress", z.nbytes - own_bytes)
+        ops.clock.spend_on(C, "decompress", z.nbytes - block_bytes)
         return error
     block = share_layout(layout, [(0, width)])
 
@@ -128,23 +132,25 @@ def _among(
     for k in range(n):
         coded, decoded = squeeze(_part(z, k * width, (k + 1) * width), k)
         parts.append(coded)
-        if k == me:
-            own = decoded
+        if k == group_rank:
+            local = decoded
     spend_on_squeeze(z.nbytes)
     wires = trade(ops, ranks, parts, parts, "scatter", number)
-    terms = [(own,) if k == me else parts[k].received(wires[k], ()) for k in range(n)]
+    terms = [(local,) if k == group_rank else parts[k].received(wires[k], ()) for k in range(n)]
     (y,) = reduce_block(terms, block, "mean", n)
     del terms
     if mean_error is not None and mean_error.shape == y.shape and not isinstance(y, Phantom):
         add_scaled(y, mean_error, 1.0, dtype)
-    coded, own = squeeze(y, n)
-    _assign(_part(y, max(0, z.size - me * width), width), 0)  # padding carries no error
-    spend_on_own_block()
+    coded, local = squeeze(y, n)
+    _assign(_part(y, max(0, z.size - group_rank * width), width), 0)  # padding carries no error
+    spend_on_local_block()
     wires = trade(ops, ranks, [coded] * n, parts, "gather", number)
     for k in range(n):
         into = _part(out, k * width, (k + 1) * width)
-        _assign(into, _part(own if k == me else coded.received(wires[k], ())[0], 0, into.size))
-    ops.clock.spend_on(C, "decompress", z.nbytes - own_bytes)
+        _assign(
+            into, _part(local if k == group_rank else coded.received(wires[k], ())[0], 0, into.size)
+        )
+    ops.clock.spend_on(C, "decompress", z.nbytes - block_bytes)
     return y
 
 

@@ -50,11 +50,15 @@ class FlatModel(Protocol):
     def expect_gradients(self, order: Sequence[int]) -> None: ...
 
 
-def has_native_collectives(r: FlatModel, comm: Communicator) -> bool:
-    """Return whether NCCL's own collectives serve the model; all ranks ask together."""
+def has_native_collectives(replica: FlatModel, comm: Communicator) -> bool:
+    """Return whether native NCCL collectives can be used for the model; collective."""
     ops = comm._operations
     # A run that survives the loss of ranks needs dectool's own collectives.
-    return r.on_device and not ops.survives and ops.has_native_collectives([r.x[0].opened(0)])
+    return (
+        replica.on_device
+        and not ops.survives
+        and ops.has_native_collectives([replica.x[0].opened(0)])
+    )
 
 
 class BucketInFlight(NamedTuple):

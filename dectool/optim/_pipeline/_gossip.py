@@ -28,7 +28,7 @@ class ModelExchange(Exchange):
     """An exchange that replaces the model, or another array like it, by an average.
 
     Args:
-        r: The replica.
+        model: The replica of this rank.
         topology: W.
         x: The array; default: the model.
         later: Whether the program computes before it waits for the result.
@@ -37,7 +37,7 @@ class ModelExchange(Exchange):
 
     def __init__(
         self,
-        r: FlatModel,
+        model: FlatModel,
         topology: Topology,
         x: Buckets | None = None,
         *,
@@ -47,22 +47,22 @@ class ModelExchange(Exchange):
         """Prepare an exchange of the model, or of ``x``, with the neighbors on a graph."""
         # If the caller waits at once (not `later`), one bucket at a time needs the least memory.
         # Buckets are then in flight together only where that is faster (`concurrent`).
-        spans = spans or r.spans
-        blocking = not later and (len(spans) == 1 or not r.concurrent)
+        spans = spans or model.spans
+        blocking = not later and (len(spans) == 1 or not model.concurrent)
         super().__init__(spans, blocking=blocking)
-        self._r = r
+        self._model = model
         self._W = topology
-        self._x = r.x if x is None else x
-        # Messages that stay in flight use a duplicate communicator, apart from other calls.
-        self._comm = r.apart if later else r.comm
+        self._x = model.x if x is None else x
+        # Messages that stay in flight use a duplicate communicator, separate from other calls.
+        self._comm = model.apart if later else model.comm
 
     def _write(self, k: int, values: torch.Tensor) -> None:
         """Store the average of bucket k; autograd must learn of a write to the parameters."""
         span = self.spans[k]
         span.write(self._x, values)
-        if self._x is self._r.x:
+        if self._x is self._model.x:
             for part in span.parts:
-                torch.autograd.graph.increment_version(self._r.trained[part.parameter])
+                torch.autograd.graph.increment_version(self._model.trained[part.parameter])
 
 
 @final
@@ -83,17 +83,17 @@ class NodeAverage(ModelExchange):
     """The exact mean within each node, then an average of the nodes, whose ranks share the work."""
 
     def __init__(
-        self, r: FlatModel, topology: Topology, compressor: Compressor | None, *, later: bool
+        self, model: FlatModel, topology: Topology, compressor: Compressor | None, *, later: bool
     ) -> None:
         """Prepare the exchange; ``later`` means that the program computes before it waits."""
         # Unless NCCL connects all ranks, a non-blocking call would go through the host, so
         # the exchange blocks in that case.
-        staged = r.on_device and not r.by_nccl
-        super().__init__(r, topology, later=later and not staged)
+        staged = model.on_device and not model.by_nccl
+        super().__init__(model, topology, later=later and not staged)
         self.blocking |= staged
         self._compressor = compressor
         # Bucket k uses this number plus k for a random compressor, so no two calls share one.
-        self._draws = r.k * len(self.spans)
+        self._draws = model.k * len(self.spans)
 
     def start(self, k: int) -> Request[Any]:
         """Start the average of bucket k."""
@@ -108,9 +108,11 @@ class NodeAverage(ModelExchange):
         self._write(k, result[0])
 
 
-def init_replicas(r: FlatModel) -> State:
+def init_replicas(model: FlatModel) -> State:
     """Return the state of :class:`CompressedAverage`, with replicas at zero."""
-    return State(sent=r.zeros(), pull=r.zeros(), graph=_identify(r.comm.topology).copy())
+    return State(
+        sent=model.zeros(), pull=model.zeros(), graph=_identify(model.comm.topology).copy()
+    )
 
 
 REPLICAS: Mapping[str, Literal["local", "counter"]] = {
@@ -129,9 +131,9 @@ def _identify(topology: Topology) -> np.ndarray[Any, Any]:
     return np.frombuffer(hashlib.sha256(b"".join(map(bytes, parts))).digest()[:8], np.int64)
 
 
-def restore_replicas(r: FlatModel, saved: dict[str, Any]) -> State:
+def restore_replicas(model: FlatModel, saved: dict[str, Any]) -> State:
     """Return a saved state of :class:`CompressedAverage`; ``graph`` defaults to the present W."""
-    return State(**{"graph": _identify(r.comm.topology).copy(), **saved}) if saved else State()
+    return State(**{"graph": _identify(model.comm.topology).copy(), **saved}) if saved else State()
 
 
 @final
@@ -146,10 +148,10 @@ class CompressedAverage(ModelExchange):
     way, the mean over ranks is preserved. C compresses cache-sized pieces separately.
 
     Args:
-        r: The replica.
+        model: The replica of this rank.
         topology: W.
         compressor: C.
-        s: Own replica and sum, as :func:`init_replicas` made them, or an empty state. They are
+        s: The local estimate and sum from :func:`init_replicas`, or an empty state. They are
             changed when results are applied, so an abandoned exchange has no effect.
         gamma: γ.
         **options: Of :class:`ModelExchange`.
@@ -157,7 +159,7 @@ class CompressedAverage(ModelExchange):
 
     def __init__(
         self,
-        r: FlatModel,
+        model: FlatModel,
         topology: Topology,
         compressor: Compressor,
         s: State,
@@ -167,9 +169,9 @@ class CompressedAverage(ModelExchange):
         """Prepare one exchange of compressed differences, which updates ``s`` in place."""
         # Buckets consist of whole pieces, so their size does not affect the result. A deferred
         # average keeps the small ones, for which each layer waits less.
-        merges = _compress_at_once(compressor) is not None and r.deferred is None
-        spans = r._large_spans if merges else ()
-        super().__init__(r, topology, spans=spans, **options)
+        merges = _compress_at_once(compressor) is not None and model.deferred is None
+        spans = model._large_spans if merges else ()
+        super().__init__(model, topology, spans=spans, **options)
         # The neighbors' estimates were summed with another W, so all estimates restart from zero.
         if s and s.graph != (graph := _identify(topology)):
             for flat in (*s.sent.flats, *s.pull.flats):
@@ -181,9 +183,9 @@ class CompressedAverage(ModelExchange):
         self._s = s
         # The step size of the move toward the neighbors.
         self._gamma = gamma
-        self._rng = r.comm.rng("compression", r.k) if compressor._may_draw else None
+        self._rng = model.comm.rng("compression", model.k) if compressor._may_draw else None
         # This rank's compressed pieces of each bucket in flight, which apply() needs too.
-        self._own: dict[int, list[Payload]] = {}
+        self._local_payloads: dict[int, list[Payload]] = {}
 
     def start(self, k: int) -> Request[Any]:
         """Compress x - x̂ of bucket k, piece by piece, and start sending it to the neighbors.
@@ -194,7 +196,7 @@ class CompressedAverage(ModelExchange):
         span = self.spans[k]
         x = span.read(self._x)
         # Pieces bound the temporary memory; a GPU may take the bucket as one piece.
-        C, piece_size = _at_a_time(x, self._compressor)
+        C, piece_size = _plan_compression(x, self._compressor)
         pieces: Any = torch.split(x, piece_size)
         # A dry run has no values, and only sends a message of the right size.
         if x.is_meta:
@@ -209,7 +211,7 @@ class CompressedAverage(ModelExchange):
             # The message is the bytes of all pieces, one after the other, in a plain array.
             wire = join([payload.stored[0] for payload in payloads])
             wire = wire.flat if is_on_device(wire) else wire
-            self._own[k] = payloads
+            self._local_payloads[k] = payloads
         # Charge a simulated clock with the time of the compression.
         self._comm._clock.spend_on(self._compressor, "compress", x.nbytes)
         # No substitute for a lost difference keeps the replicas, or the mean, right.
@@ -231,11 +233,11 @@ class CompressedAverage(ModelExchange):
         # Meta tensors have no values; only the simulated time above counts.
         if x.is_meta:
             return
-        _, piece_size = _at_a_time(x, self._compressor)
+        _, piece_size = _plan_compression(x, self._compressor)
         # Without a state, the estimates are zero before each exchange and are not kept.
         sent, pull = (span.read(s.sent), span.read(s.pull)) if s else (None, None)
         begin = 0
-        for index, payload in enumerate(self._own.pop(k)):
+        for index, payload in enumerate(self._local_payloads.pop(k)):
             piece = slice(index * piece_size, (index + 1) * piece_size)
             # A neighbor's payload for this piece has the same size as this rank's.
             end = begin + payload.nbytes
@@ -257,7 +259,7 @@ class CompressedAverage(ModelExchange):
         self._write(k, x)
 
 
-def _at_a_time(x: torch.Tensor, compressor: Compressor) -> tuple[Compressor, int]:
+def _plan_compression(x: torch.Tensor, compressor: Compressor) -> tuple[Compressor, int]:
     """Return the compressor for an array, and the number of elements per call.
 
     A GPU compresses all pieces in one kernel launch, if that produces the same bytes.
@@ -292,14 +294,14 @@ def _decompress(payload: Payload, like: torch.Tensor) -> Any:
     return C.decompress(payload)
 
 
-def _as_payload(data: Any, own: Payload, like: torch.Tensor) -> Payload:
+def _as_payload(data: Any, local: Payload, like: torch.Tensor) -> Payload:
     """Return a neighbor's bytes for the same piece as a payload, without a copy.
 
-    ``own`` is this rank's payload of that piece. It supplies what the bytes lack: the compressor,
+    ``local`` is this rank's payload of that piece. It supplies what the bytes lack: the compressor,
     and the description (``leaf``) of the uncompressed array.
     """
-    if not is_on_device(own.stored):
-        return Payload.from_bytes(data, own.compressor, like)
+    if not is_on_device(local.stored):
+        return Payload.from_bytes(data, local.compressor, like)
     # On a device, a payload holds its bytes as one row of a buffer.
     codes: Any = device_arrays().opened(data, 0)
-    return Payload(own.compressor, codes[None], own.leaf)
+    return Payload(local.compressor, codes[None], local.leaf)

@@ -35,35 +35,35 @@ class GradientMean(Mean):
         self, buckets: GradientBuckets, s: State, factor: float, *, blocking: bool, early: bool
     ) -> None:
         """Prepare one average of the gradients; no bucket is sent yet."""
-        r = buckets.r
-        how = buckets.how
+        replica = buckets.replica
+        options = buckets.options
         # Buckets that stay in flight use a duplicate communicator, apart from other calls.
-        comm = buckets.comm if blocking else r.apart
-        error = r.scratch() if how.error_feedback else None
+        comm = buckets.comm if blocking else replica.apart
+        error = replica.scratch() if options.error_feedback else None
         super().__init__(
-            r, comm, how, s, error, buckets.spans, blocking=blocking, order=buckets.order
+            replica, comm, options, s, error, buckets.spans, blocking=blocking, order=buckets.order
         )
-        self._r = r
+        self._replica = replica
         self._scratch = buckets.scratch
         # Whether buckets start inside the backward pass, which may still add to a gradient.
         self._early = early
         # Converts the gradients to the loss scale at which the error feedback is kept.
-        self._factor = factor if how.error_feedback else 1.0
+        self._factor = factor if options.error_feedback else 1.0
         # Indices of the parameters that had no gradient, and were given zeros to receive the mean.
         self._missing: set[int] = set()
-        # The mean of the flags that tell which gradients exist, if they travel in the first bucket
-        # (`_fused`).
+        # The mean of the flags that tell which gradients exist, if they are sent in the first
+        # bucket (`_fused`).
         self._flags: torch.Tensor | None = None
         self._fused = buckets.fused
         # If set, gradients are sent without a copy, and `_means` from it receives their means.
         self._memory = buckets.memory
         # By parameter index, whether its gradient shares its storage with no other tensor.
-        self._is_alone: dict[int, bool] = {}
+        self._owns_storage: dict[int, bool] = {}
         self._means = {} if self._memory is None else self._memory.allocate()
         # A compressor other than a cast may hide an overflow from a GradScaler, so the sums of the
         # uncompressed buckets are kept for finish() to check.
         self._sums: list[torch.Tensor] | None = None
-        if not (how.compressor is None or isinstance(how.compressor, Cast)):
+        if not (options.compressor is None or isinstance(options.compressor, Cast)):
             self._sums = []
 
     def _parts(self, k: int, *, writing: bool = False) -> list[torch.Tensor]:
@@ -75,22 +75,22 @@ class GradientMean(Mean):
         return [self._part(*part, writing=writing) for part in self.spans[k].parts]
 
     def _part(self, i: int, start: int, stop: int, *, writing: bool) -> torch.Tensor:
-        r = self._r
-        if writing and r.trained[i].grad is None:
+        replica = self._replica
+        if writing and replica.trained[i].grad is None:
             self._missing.add(i)
-            r.trained[i].grad = torch.zeros_like(r.trained[i])
-        flat = r.flat_gradient(i)
+            replica.trained[i].grad = torch.zeros_like(replica.trained[i])
+        flat = replica.flat_gradient(i)
         return flat if stop - start == flat.numel() else flat[start:stop]
 
     def _list_values(self, k: int) -> list[torch.Tensor]:
-        """Return the gradients of bucket k, behind the flags if those travel in it.
+        """Return the gradients of bucket k, preceded by the flags if those are sent in it.
 
         The flags, one per parameter, tell which gradients exist on this rank.
         """
         # A missing gradient is not set to zeros while the backward pass may still produce it.
         parts = self._parts(k, writing=not self._early)
         if self._fused and k == 0:
-            parts.insert(0, self._own_flags(()).to(parts[0].dtype))
+            parts.insert(0, self._local_flags(()).to(parts[0].dtype))
         return parts
 
     def borrow(self, k: int) -> tuple[torch.Tensor, list[torch.Tensor] | None]:
@@ -104,10 +104,10 @@ class GradientMean(Mean):
             return super().borrow(k)
         for i, *_ in self.spans[k].parts:
             # Check this before views of the gradient are made below, which share its storage.
-            if i not in self._is_alone:
-                gradient = self._r.trained[i].grad
+            if i not in self._owns_storage:
+                gradient = self._replica.trained[i].grad
                 is_dense = gradient is not None and gradient.layout == torch.strided
-                self._is_alone[i] = is_dense and has_own_storage(cast(torch.Tensor, gradient))
+                self._owns_storage[i] = is_dense and has_own_storage(cast(torch.Tensor, gradient))
         return self._memory.select(self._means, k), self._list_values(k)
 
     def read(self, k: int) -> torch.Tensor:
@@ -155,7 +155,7 @@ class GradientMean(Mean):
                 target.copy_(mean)
         # The first bucket begins with one flag per parameter, which tells if it has a gradient.
         if self._fused and k == 0:
-            count = len(self._r.trained)
+            count = len(self._replica.trained)
             self._flags = mean[:count].clone()
             mean = mean[count:]
         if self._memory is not None:
@@ -168,13 +168,13 @@ class GradientMean(Mean):
             return
         copy_all(parts, mean.split_with_sizes(_count(parts)))
 
-    def _own_flags(self, arrived: Sequence[int]) -> torch.Tensor:
+    def _local_flags(self, arrived: Sequence[int]) -> torch.Tensor:
         """Return 0 for each missing gradient, else 1 plus its position in ``arrived``.
 
         ``arrived`` lists parameter indices in the order in which their gradients became ready, or
         is empty. The mean over ranks thus tells both which gradients exist and their order.
         """
-        trained = self._r.trained
+        trained = self._replica.trained
         flags = [float(p.grad is not None) for p in trained]
         for i in self._missing:
             flags[i] = 0.0
@@ -184,8 +184,8 @@ class GradientMean(Mean):
             return torch.ones(len(flags), dtype=torch.float32, device=trained[0].device)
         return torch.tensor(flags, dtype=torch.float32, device="cpu").to(trained[0].device)
 
-    def _start_flags(self, own: torch.Tensor) -> Request[list[Any]]:
-        return _stages.mean(self._comm, own, blocking=self.blocking)
+    def _start_flags(self, local_flags: torch.Tensor) -> Request[list[Any]]:
+        return _stages.mean(self._comm, local_flags, blocking=self.blocking)
 
     def finish(self, arrived: Sequence[int]) -> torch.Tensor:
         """Complete all buckets; return the mean of the flags.
@@ -193,26 +193,26 @@ class GradientMean(Mean):
         A gradient that is missing on all ranks stays ``None``, and error feedback takes back what
         it has sent for it. After an overflow that compression may hide, all gradients are NaN.
 
-        There is one flag per parameter; see :meth:`_own_flags`, also for ``arrived``. Flags that
-        are not fused into the first bucket take an all-reduce of their own.
+        There is one flag per parameter; see :meth:`_local_flags`, also for ``arrived``. Flags that
+        are not fused into the first bucket take a separate all-reduce.
         """
         request = None
         if not self._fused:
-            sent = self._own_flags(arrived)
+            sent = self._local_flags(arrived)
             if self._sums:
                 # Zero times a non-finite sum is NaN, which the flags carry to all ranks.
                 sent = sent + 0.0 * torch.stack([total.real.float() for total in self._sums]).sum()
             request = self._start_flags(sent)
         self.wait()
         if self._memory is not None:  # only now, since a parameter may span several buckets
-            self._memory.adopt(self._means, self._is_alone)
+            self._memory.adopt(self._means, self._owns_storage)
         flags = self._flags if request is None else request.wait()[0]
         assert flags is not None
         if flags.is_meta:
             return flags
-        trained = self._r.trained
+        trained = self._replica.trained
         # The factor is 1 or NaN. A GPU always applies it, since a test would wait for it.
-        if self._sums and (self._r.on_device or flags[0].isnan()):
+        if self._sums and (self._replica.on_device or flags[0].isnan()):
             gradients = [p.grad for p in trained if p.grad is not None]
             foreach.mul_(gradients, (1.0 + 0.0 * flags[0]).to(gradients[0].dtype))
         # These parameters had no gradient here, and got zeros to receive the mean.
@@ -222,7 +222,7 @@ class GradientMean(Mean):
             if unused and self._error is not None:
                 # Every rank adds the mean, so the mean of the errors grows by just that.
                 errors = self._error.views
-                means = [self._r.flat_gradient(i) for i in unused]
+                means = [self._replica.flat_gradient(i) for i in unused]
                 foreach.add_([errors[i] for i in unused], means, alpha=self._factor)
             for i in unused:
                 trained[i].grad = None
@@ -230,7 +230,7 @@ class GradientMean(Mean):
 
 
 class _MeanOfGroups(GradientMean):
-    """An average over NCCL, in which a group of buckets leaves with the last of them."""
+    """An average over NCCL, in which a group of buckets is sent when its last one is ready."""
 
     def __init__(
         self, buckets: GradientBuckets, s: State, factor: float, *, blocking: bool, early: bool
@@ -245,7 +245,7 @@ class _MeanOfGroups(GradientMean):
         self, members: range, views: list[torch.Tensor], *, writing: bool
     ) -> list[torch.Tensor]:
         """Return the gradients of a group, shaped like its views; see :meth:`_parts`."""
-        trained = self._r.trained
+        trained = self._replica.trained
         gradients = []
         for (i, start, stop), view in zip(self._buckets.merged[members].parts, views, strict=True):
             gradient = trained[i].grad
@@ -271,7 +271,7 @@ class PersistentMean(_MeanOfGroups):
         bucket = self._persistent.buckets[members]
         # The first bucket also carries the flags that tell which gradients exist.
         if self._fused and k == 0:
-            self._flags = bucket.flat[: len(self._r.trained)].copy_(self._own_flags(()))
+            self._flags = bucket.flat[: len(self._replica.trained)].copy_(self._local_flags(()))
         # A missing gradient is not set to zeros while the backward pass may still produce it.
         return bucket.start(self._list_gradients(members, bucket.views, writing=not self._early))
 
@@ -281,8 +281,8 @@ class PersistentMean(_MeanOfGroups):
             views = self._persistent.buckets[members].views
             copy_all(self._list_gradients(members, views, writing=True), views)
 
-    def _start_flags(self, own: torch.Tensor) -> Request[list[Any]]:
-        return self._persistent.flags.start([own])
+    def _start_flags(self, local_flags: torch.Tensor) -> Request[list[Any]]:
+        return self._persistent.flags.start([local_flags])
 
 
 @final

@@ -14,7 +14,7 @@ from dectool.optim._params._spans import BucketSpan
 _DTYPES = {torch.float32: "float32", torch.float64: "float64"}
 
 _ALIGNMENT = 64
-"""That of PyTorch's own tensors [byte]; the bits of a BLAS product may depend on it."""
+"""That of PyTorch's own tensors [byte]; the rounding of a BLAS product may depend on it."""
 
 _SMALLEST = 1 << 16
 """Size below which copying a gradient is faster than replacing its memory [byte]."""
@@ -27,17 +27,17 @@ class MeanMemory:
     Args:
         trained: The parameters.
         spans: Their buckets.
-        spare: Elements in front of the first bucket.
+        num_flags: Number of elements reserved for flags in front of the first bucket.
     """
 
     def __init__(
-        self, trained: Sequence[torch.Tensor], spans: Sequence[BucketSpan], spare: int
+        self, trained: Sequence[torch.Tensor], spans: Sequence[BucketSpan], num_flags: int
     ) -> None:
         """Lay out the tensors that receive the mean gradients, one for each dtype."""
         self._trained = trained
         self._spans = spans
         # Elements in front of the first bucket, for the flags that tell which gradients exist.
-        self._spare = spare
+        self._num_flags = num_flags
         # The start of each bucket in its flat buffer, and the size and dtype of each buffer.
         self._offsets: list[int] = []
         self._sizes: dict[int, tuple[int, torch.dtype]] = {}
@@ -60,30 +60,30 @@ class MeanMemory:
     def allocate(self) -> dict[int, torch.Tensor]:
         """Return an uninitialized flat tensor for the means of each buffer, by its index.
 
-        Each begins with ``_spare`` elements for the flags that tell which gradients exist. The
+        Each begins with ``_num_flags`` elements for the flags that tell which gradients exist. The
         element after them is aligned like a new PyTorch tensor.
         """
         flats = {}
         for buffer, (size, dtype) in self._sizes.items():
             numpy_dtype = np.dtype(_DTYPES[dtype])
             # The extra elements leave space to align.
-            padded = self._pool.empty((self._spare + size + _ALIGNMENT,), numpy_dtype)
+            padded = self._pool.empty((self._num_flags + size + _ALIGNMENT,), numpy_dtype)
             # The number of elements to skip for that alignment.
             first = (
-                -(padded.ctypes.data + self._spare * numpy_dtype.itemsize)
+                -(padded.ctypes.data + self._num_flags * numpy_dtype.itemsize)
                 % _ALIGNMENT
                 // numpy_dtype.itemsize
             )
-            flats[buffer] = torch.from_numpy(padded[first : first + self._spare + size])
+            flats[buffer] = torch.from_numpy(padded[first : first + self._num_flags + size])
         return flats
 
     def select(self, flats: dict[int, torch.Tensor], k: int) -> torch.Tensor:
-        """Return the elements of bucket k; the first has the spare ones in front."""
+        """Return the elements of bucket k; the first has the flags in front."""
         span = self._spans[k]
-        start = self._spare + self._offsets[k]
+        start = self._num_flags + self._offsets[k]
         return flats[span.buffer][start if k else 0 : start + span.numel]
 
-    def adopt(self, flats: dict[int, torch.Tensor], is_alone: Mapping[int, bool]) -> None:
+    def adopt(self, flats: dict[int, torch.Tensor], owns_storage: Mapping[int, bool]) -> None:
         """Give each existing ``.grad`` its mean, without replacing the tensor object.
 
         A large gradient is pointed at the memory of its mean if that is aligned, which saves a
@@ -91,11 +91,11 @@ class MeanMemory:
 
         Args:
             flats: The means.
-            is_alone: By parameter, whether its gradient shares memory with nothing. Others are
-                overwritten, since the program may read them through a view.
+            owns_storage: By parameter, whether no other tensor shares its gradient's storage. Other
+                gradients are overwritten, since the program may read them through a view.
         """
         for span, offset in zip(self._spans, self._offsets, strict=True):
-            offset += self._spare
+            offset += self._num_flags
             for i, start, stop in span.parts:
                 parameter = self._trained[i]
                 gradient = self._trained[i].grad
@@ -105,7 +105,7 @@ class MeanMemory:
                     rest = flats[span.buffer][offset:]
                     mean = rest.as_strided(parameter.shape, parameter.stride())
                     if (
-                        is_alone[i]
+                        owns_storage[i]
                         and mean.nbytes >= _SMALLEST
                         and not mean.data_ptr() % _ALIGNMENT
                     ):

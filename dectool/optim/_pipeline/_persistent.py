@@ -1,4 +1,4 @@
-"""Gradient buckets for NCCL's own collectives, whose memory, views and calls are made once.
+"""Gradient buckets for native NCCL collectives, whose memory, views and calls are made once.
 
 A GPU can finish a step sooner than Python derives them, and would then wait for the host.
 """
@@ -51,49 +51,53 @@ class PersistentBuckets:
     """A bucket for each group of a model's gradients, and one for the flags that tell which exist.
 
     Args:
-        r: The replica.
+        replica: The replica.
         comm: The ranks to average over.
-        groups: The span of each run of buckets that share an all-reduce.
-        how: The reduction, which must be one that :meth:`fits`.
+        groups: The span of each group of adjacent buckets that share an all-reduce.
+        options: The options of the reduction, for which :meth:`fits` must be true.
         fused: Whether the flags are in front of the first bucket instead.
     """
 
     def __init__(
         self,
-        r: FlatModel,
+        replica: FlatModel,
         comm: Communicator,
         groups: Mapping[range, BucketSpan],
-        how: MeanOptions,
+        options: MeanOptions,
         *,
         fused: bool,
     ) -> None:
         """Allocate gradient buckets that NCCL all-reduces in place in every step."""
-        trained = r.trained
+        trained = replica.trained
         cast_dtype = (
-            getattr(torch, how.compressor.dtype) if isinstance(how.compressor, Cast) else None
+            getattr(torch, options.compressor.dtype)
+            if isinstance(options.compressor, Cast)
+            else None
         )
-        # One flag per parameter tells whether it has a gradient. The flags have this bucket of
-        # their own, unless they are `fused` into the front of the first bucket.
+        # One flag per parameter tells whether it has a gradient. The flags use this separate
+        # bucket, unless they are `fused` into the front of the first bucket.
         flags = trained[0].new_empty(len(trained), dtype=torch.float32)
         self.flags = PersistentBucket(comm, flags, [flags])
         self.buckets = {}
         for members, span in groups.items():
             num_flags = len(trained) if fused and 0 in members else 0
-            flat = r.x[span.buffer].flat.new_empty(num_flags + span.numel, dtype=cast_dtype)
-            self.buckets[members] = PersistentBucket(comm, flat, _split(r, span, flat[num_flags:]))
+            flat = replica.x[span.buffer].flat.new_empty(num_flags + span.numel, dtype=cast_dtype)
+            self.buckets[members] = PersistentBucket(
+                comm, flat, _split(replica, span, flat[num_flags:])
+            )
 
     @staticmethod
-    def fits(r: FlatModel, comm: Communicator, how: MeanOptions) -> bool:
-        """Return whether each bucket's mean is one all-reduce of NCCL; all ranks ask together."""
-        dtypes = {p.dtype for p in r.trained}
-        C = how.compressor
+    def fits(replica: FlatModel, comm: Communicator, options: MeanOptions) -> bool:
+        """Return whether each bucket's mean is one all-reduce of NCCL; collective."""
+        dtypes = {p.dtype for p in replica.trained}
+        C = options.compressor
         # NCCL can sum real floats, also after a cast, but no other compressed form.
         if C is None:
             is_plain_sum = all(dtype.is_floating_point for dtype in dtypes)
         else:
             is_plain_sum = type(C) is Cast and dtypes <= {torch.float32, getattr(torch, C.dtype)}
-        is_one_call = is_plain_sum and how.algorithm == "auto" and not how.error_feedback
-        return is_one_call and _takes_groups(r, comm)
+        is_one_call = is_plain_sum and options.algorithm == "auto" and not options.error_feedback
+        return is_one_call and _supports_groups(replica, comm)
 
 
 @final
@@ -101,78 +105,78 @@ class CompressedGroup:
     """Adjacent buckets whose compressed means share their launches and transfers.
 
     Args:
-        r: The replica.
+        replica: The replica.
         comm: The ranks to average over.
         span: The elements of all the buckets.
         sizes: The number of elements of each.
-        how: The reduction, which must be one that :meth:`fits`.
+        options: The options of the reduction, for which :meth:`fits` must be true.
 
     Attributes:
         span: The argument.
         flat: Holds the gradients, and then their means.
-        views: Its part for each parameter, in that one's shape if it is all of it.
+        views: A view of it for each parameter, in the parameter's shape unless it is partial.
         start: See :func:`._stages.prepare_compressed_mean`.
     """
 
     def __init__(
         self,
-        r: FlatModel,
+        replica: FlatModel,
         comm: Communicator,
         span: BucketSpan,
         sizes: Sequence[int],
-        how: MeanOptions,
+        options: MeanOptions,
     ) -> None:
         """Allocate the memory of the gradients, and prepare their mean."""
-        assert how.compressor is not None
+        assert options.compressor is not None
         self.span = span
-        model = r.x[span.buffer].flat
-        self.flat = model.new_empty(span.numel, dtype=_sent_as(model.dtype, how))
-        self.views = _split(r, span, self.flat)
+        model = replica.x[span.buffer].flat
+        self.flat = model.new_empty(span.numel, dtype=_input_dtype(model.dtype, options))
+        self.views = _split(replica, span, self.flat)
         self.start = _stages.prepare_compressed_mean(
-            comm, self.flat, sizes, how.compressor, feedback=how.error_feedback
+            comm, self.flat, sizes, options.compressor, feedback=options.error_feedback
         )
 
     @staticmethod
-    def serves(r: FlatModel, comm: Communicator, how: MeanOptions) -> bool:
+    def serves(replica: FlatModel, comm: Communicator, options: MeanOptions) -> bool:
         """Return whether the mean is flat and has kernels, as far as the options tell."""
-        C = how.compressor
+        C = options.compressor
         # NCCL itself can sum a cast without error feedback.
-        if C is None or (isinstance(C, Cast) and not how.error_feedback):
+        if C is None or (isinstance(C, Cast) and not options.error_feedback):
             return False
-        is_flat = comm._operations.placement is None or how.algorithm == "flat"
-        return is_flat and _list_dtypes(r, how) <= {*C.device_dtypes}
+        is_flat = comm._operations.placement is None or options.algorithm == "flat"
+        return is_flat and _list_dtypes(replica, options) <= {*C.device_dtypes}
 
     @staticmethod
-    def fits(r: FlatModel, comm: Communicator, how: MeanOptions) -> bool:
-        """Return whether it :meth:`serves`, and these GPUs can run it; all ranks ask together."""
+    def fits(replica: FlatModel, comm: Communicator, options: MeanOptions) -> bool:
+        """Return whether it :meth:`serves`, and these GPUs can run it; collective."""
         return (
-            CompressedGroup.serves(r, comm, how)
-            and _takes_groups(r, comm)
-            and bool(resident_with(how.compressor))
+            CompressedGroup.serves(replica, comm, options)
+            and _supports_groups(replica, comm)
+            and bool(resident_with(options.compressor))
         )
 
 
-def _takes_groups(r: FlatModel, comm: Communicator) -> bool:
-    """Return whether the model is on a GPU, and NCCL's own collectives reach any other ranks."""
+def _supports_groups(replica: FlatModel, comm: Communicator) -> bool:
+    """Return whether the model is on a GPU, and NCCL's collectives reach any other ranks."""
     if comm.size == 1:
-        return r.on_device and comm._operations.all_have_devices()
-    return has_native_collectives(r, comm)
+        return replica.on_device and comm._operations.all_have_devices()
+    return has_native_collectives(replica, comm)
 
 
-def _split(r: FlatModel, span: BucketSpan, flat: torch.Tensor) -> list[torch.Tensor]:
-    """Return a view of a span's elements for each parameter, in its shape if it is all of it."""
+def _split(replica: FlatModel, span: BucketSpan, flat: torch.Tensor) -> list[torch.Tensor]:
+    """Return a view of a span's elements for each parameter, in its shape unless partial."""
     parts = flat.split_with_sizes([stop - start for _, start, stop in span.parts])
-    parameters = [r.trained[part.parameter] for part in span.parts]
+    parameters = [replica.trained[part.parameter] for part in span.parts]
     return [
         view_like(part, p) if part.numel() == p.numel() else part
         for part, p in zip(parts, parameters, strict=True)
     ]
 
 
-def _sent_as(dtype: torch.dtype, how: MeanOptions) -> torch.dtype:
+def _input_dtype(dtype: torch.dtype, options: MeanOptions) -> torch.dtype:
     """Return the dtype that the compressor gets: errors are kept in at least float32."""
-    return torch.promote_types(dtype, torch.float32) if how.error_feedback else dtype
+    return torch.promote_types(dtype, torch.float32) if options.error_feedback else dtype
 
 
-def _list_dtypes(r: FlatModel, how: MeanOptions) -> set[str]:
-    return {str(_sent_as(x.dtype, how)).removeprefix("torch.") for x in r.x.flats}
+def _list_dtypes(replica: FlatModel, options: MeanOptions) -> set[str]:
+    return {str(_input_dtype(x.dtype, options)).removeprefix("torch.") for x in replica.x.flats}

@@ -65,7 +65,7 @@ def mean(
     """
     buffers, layout = comm._allreduce_argument(x, "mean", algorithm, compressor)
     if parts is not None:
-        joined: Any = Joined([one.numpy() for one in parts], cast("Any", buffers[0]))
+        joined: Any = Joined([part.numpy() for part in parts], cast("Any", buffers[0]))
         buffers = Borrowed((joined,))
     calls = (0, 0) if compressor is None else comm._calls(draws)
 
@@ -110,11 +110,11 @@ def prepare_compressed_mean(
     widths = [cut[1] for cut in cuts]  # with error feedback, a bucket's blocks are equal
     native = ops.prepare_native_mean(specs, out, layout) if n > 1 else None
 
-    def enqueue(given: Sequence[OnDevice], generators: Sequence[Any]) -> list[Any]:
+    def enqueue(inputs: Sequence[OnDevice], generators: Sequence[Any]) -> list[Any]:
         if native is not None:
-            return [native(given, generators)]
+            return [native(inputs, generators)]
         # A single rank has no connection, but launches the same kernels.
-        z, y, previous = given
+        z, y, previous = inputs
         exchange = RankExchange(cast(ByMessages, ops), [0], C.name, layout, 0)
         device_arrays().compressed_mean(specs, z, out, previous, generators, exchange, y)
         return []
@@ -137,8 +137,8 @@ def prepare_compressed_mean(
         previous = torch.cat(errors).to(x.dtype)
         y = torch.empty_like(previous)
         parts = y.split_with_sizes(widths)
-        given = [OnDevice(one, out.dtype, out.package) for one in (z, y, previous)]
-        return Request(comm, enqueue(given, generators), lambda _: [x, z, parts])
+        inputs = [OnDevice(tensor, out.dtype, out.package) for tensor in (z, y, previous)]
+        return Request(comm, enqueue(inputs, generators), lambda _: [x, z, parts])
 
     return start
 
@@ -166,10 +166,10 @@ def mean_with_feedback(
     def work(ops: ByMessages, data: Sequence[Any], ranks: Any = None) -> Sequence[Any]:
         fits = len(data) > 1 and (owners is None or ranks is None or tuple(ranks) == owners)
         feedback = _error_feedback.Feedback(compressor, draws, data[1] if fits else None)
-        result, after = _error_feedback.mean(
+        result, next_mean_error = _error_feedback.mean(
             ops, data[0], layout, feedback, hierarchical=hierarchical
         )
-        return result, data[0], after
+        return result, data[0], next_mean_error
 
     return _start_mean(comm, work, buffers, layout, blocking)
 
@@ -177,7 +177,7 @@ def mean_with_feedback(
 def exchange_with_all(comm: Communicator, x: Any, *, scatters: bool) -> Request[Any]:
     """Start :meth:`Communicator.alltoall`, or else ``allgather``; the result is not in a list.
 
-    All messages leave at once, since a round for each rank would cost every bucket n latencies.
+    All messages are sent at once, since a round per rank would cost every bucket n latencies.
     """
     comm._exchanges.add_operation()
     buffers, layout = comm._operations.pack_resident(x, MOVED, int(scatters))
@@ -189,12 +189,16 @@ def exchange_with_all(comm: Communicator, x: Any, *, scatters: bool) -> Request[
             Message([row(buffer, k) if scatters else buffer for buffer in data], layout)
             for k in range(ops.size)
         ]
-        mine = messages[ops.rank]
+        local_message = messages[ops.rank]
         sends = [pair for pair in enumerate(messages) if pair[0] != ops.rank]
-        received = ops.wait(ops.exchange(sends, sends, (*ops.context, "alltoall(direct)"), mine))
-        received.insert(ops.rank, mine)
+        received = ops.wait(
+            ops.exchange(sends, sends, (*ops.context, "alltoall(direct)"), local_message)
+        )
+        received.insert(ops.rank, local_message)
         columns = zip(*(message.buffers for message in received), strict=True)
-        return [stack(column, like) for column, like in zip(columns, mine.buffers, strict=True)]
+        return [
+            stack(column, like) for column, like in zip(columns, local_message.buffers, strict=True)
+        ]
 
     pending = cast(ByMessages, comm._operations).start_collective(work, Scratch(buffers))
     return Request(comm, [pending], lambda results: unpack(results[0], layout))
@@ -274,6 +278,6 @@ def _start(
 def _tensors(layout: Layout, results: Sequence[Any]) -> list[Any]:
     leaf = layout.leaves[0]
     return [
-        None if one is None else close_array(one, leaf._replace(shape=one.shape), ())
-        for one in results
+        None if result is None else close_array(result, leaf._replace(shape=result.shape), ())
+        for result in results
     ]

@@ -50,7 +50,7 @@ class Pipeline:
         if key not in self._after_backward:
             self._after_backward[key] = GradientBuckets(r, *key)
         buckets = self._after_backward[key]
-        buckets.r = r  # Replica.among() returns a new replica in each step
+        buckets.replica = r  # Replica.among() returns a new replica in each step
         return buckets
 
     def discard(self) -> None:

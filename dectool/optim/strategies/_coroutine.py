@@ -1,4 +1,4 @@
-"""An algorithm in a greenlet beside a training loop.
+"""An algorithm in a greenlet alongside a training loop.
 
 An algorithm calls ``grad(x)``; a training loop calls ``step()`` when it has a gradient. So ``grad``
 moves the model to x and returns control to the loop, and ``step()`` passes the gradient back. A
@@ -59,7 +59,7 @@ That does not hold with a momentum ``beta``.
 
 @final
 class _Idle(Algorithm):
-    """Stands in for an algorithm where FSDP has left only empty shards, which few accept."""
+    """Replaces an algorithm where FSDP has left only empty shards, which few accept."""
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
         return State(x=x)
@@ -75,7 +75,7 @@ class _Token:
 
 @final
 class AlgorithmCoroutine:
-    """An algorithm in a greenlet beside a training loop, which supplies its gradients.
+    """An algorithm in a greenlet alongside a training loop, which supplies its gradients.
 
     Args:
         algorithm: The algorithm.
@@ -146,7 +146,7 @@ class AlgorithmCoroutine:
         self._greenlet.gr_context = contextvars.copy_context()
         self._switch(None)
         # The garbage collector cannot free a suspended greenlet, nor the model that it refers to.
-        # So the greenlet is ended when the state, which alone holds this token, is dropped.
+        # So the greenlet is ended when the state, the only owner of this token, is dropped.
         token = _Token()
         weakref.finalize(token, self._close).atexit = False
         return State(dialogue=self, token=token)
@@ -159,7 +159,7 @@ class AlgorithmCoroutine:
 
     @property
     def awaits_rate(self) -> bool:
-        """Whether the algorithm needs the learning rate of the loop's first step to go on."""
+        """Whether the algorithm needs the learning rate of the loop's first step to continue."""
         # A rank that rejoins needs the windows of an asynchronous algorithm before any step.
         opens_windows = self._algorithm.asynchronous and self._start is not None
         has_no_rate = self.recipe is not None and self.recipe.latest is None
@@ -250,7 +250,7 @@ class AlgorithmCoroutine:
 
     @property
     def position(self) -> ReplayState:
-        """The part of :attr:`past` that outlasts a restart."""
+        """The part of :attr:`past` that is kept across a restart."""
         lr = None if self.recipe is None or self.recipe.latest is None else self.recipe.lr
         return ReplayState(self.step, has_own_pace=self._has_own_pace, lr=lr)
 
@@ -261,8 +261,8 @@ class AlgorithmCoroutine:
 
     def finds_edit(self) -> bool:
         """Return whether the model has :attr:`moved`; a GPU is rarely made to wait for that."""
-        # Writes through `.data` leave the versions alone, and to seek them takes a pass over the
-        # weights. Ranks run the same code, so one of them on a CPU suffices in most steps.
+        # Writes through `.data` do not change the versions, and detecting them takes a pass over
+        # the weights. Ranks run the same code, so one of them on a CPU suffices in most steps.
         r = self._replica
         is_due = r.trained[0].is_cpu and (r.comm.rank == 0 or self._k % 16 == 0)
         is_due = is_due or self._k.bit_count() == 1

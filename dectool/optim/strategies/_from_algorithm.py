@@ -90,7 +90,7 @@ class OfAlgorithm(Strategy[State]):
                 "optimum; use SGD, with or without momentum, or a strategy such as AllReduce or "
                 f"DiLoCo{self._remedy}",
                 AdviceWarning,
-                stacklevel=1,  # one place, so that Python shows it once and not for each rank
+                stacklevel=1,  # one location, so that Python shows it once, not for each rank
             )
 
     def init(self, r: Replica) -> State:
@@ -181,7 +181,7 @@ class ByAlgorithm(OfAlgorithm):
         return s
 
     def reanchored(self, r: Replica, s: State) -> State:
-        """Restart the algorithm from this rank's model, at its own step."""
+        """Restart the algorithm from this rank's model, at the algorithm's current step."""
         return self._restart(r, s.dialogue.position)
 
     def resharded(self, r: Replica, saved: dict[str, Any]) -> State:
@@ -202,17 +202,17 @@ def _describe_product(algorithm: Algorithm, r: Replica) -> str:
     groups = r.optimizer.param_groups
     rates = [group.get("lr") for group in groups]
     momenta = [group.get("momentum") or (group.get("betas") or (0,))[0] for group in groups]
-    for what, names, values, neutral in (
+    for quantity, names, values, neutral in (
         ("learning rates", ("lr", "learning_rate", "step_size"), rates, 1),
         ("momenta", ("momentum", "beta", "beta1"), momenta, 0),
     ):
-        own = _find_number([getattr(algorithm, name, None) for name in names], neutral)
-        other = _find_number(values, neutral)
-        if own is not None and other is not None:
+        algorithm_value = _find_number([getattr(algorithm, name, None) for name in names], neutral)
+        optimizer_value = _find_number(values, neutral)
+        if algorithm_value is not None and optimizer_value is not None:
             return Advice(
-                f"the {what} of {algorithm.name} ({own:g}) and of the optimizer ({other:g}) "
-                f"multiply. {_GETS_THE_UPDATE}; {_USE_AS_OPTIMIZER}, or set one of the two to "
-                f"{neutral}"
+                f"the {quantity} of {algorithm.name} ({algorithm_value:g}) and of the optimizer "
+                f"({optimizer_value:g}) multiply. {_GETS_THE_UPDATE}; {_USE_AS_OPTIMIZER}, or set "
+                f"one of the two to {neutral}"
             )
     return ""
 

@@ -49,7 +49,7 @@ class _Batch(NamedTuple):
         return flat.as_strided(shape, strides, flat.storage_offset() + self.start)
 
     def as_matrices(self, x: Tensor, columns: int) -> Tensor:
-        """Return a matrix for each parameter; one alone has no batch axis, which is faster."""
+        """Return a matrix for each parameter; a single one has no batch axis, which is faster."""
         count = len(self.indices)
         return x.reshape(count, -1, columns) if count > 1 else x.reshape(-1, columns)
 
@@ -58,19 +58,19 @@ def _find_batches(
     trained: Sequence[Tensor], indices: Sequence[int], starts: Mapping[int, int]
 ) -> Iterator[_Batch]:
     """Divide parameters, which are sorted by shape, into batches."""
-    most = PIECE if trained[0].is_cpu else _GPU_BATCH
-    for _, same in itertools.groupby(indices, lambda i: (trained[i].shape, trained[i].stride())):
-        left = list(same)
-        first = trained[left[0]]
-        while left:
-            start = starts[left[0]]
-            distance = max(1, starts[left[1]] - start) if len(left) > 1 else 1
-            batch = [left.pop(0)]
-            while left and starts[left[0]] == start + len(batch) * distance:
-                if (len(batch) + 1) * first.numel() > most:
+    max_numel = PIECE if trained[0].is_cpu else _GPU_BATCH
+    for _, group in itertools.groupby(indices, lambda i: (trained[i].shape, trained[i].stride())):
+        remaining = list(group)
+        parameter = trained[remaining[0]]
+        while remaining:
+            start = starts[remaining[0]]
+            distance = max(1, starts[remaining[1]] - start) if len(remaining) > 1 else 1
+            batch = [remaining.pop(0)]
+            while remaining and starts[remaining[0]] == start + len(batch) * distance:
+                if (len(batch) + 1) * parameter.numel() > max_numel:
                     break
-                batch.append(left.pop(0))
-            yield _Batch(batch, first, start, distance)
+                batch.append(remaining.pop(0))
+            yield _Batch(batch, parameter, start, distance)
 
 
 @final
@@ -81,27 +81,29 @@ class Matrices:
         trained: All trained parameters.
         x: Their flat buffers.
         buffer: Index of the flat buffer.
-        first: The initial Q of each of its matrices, by index among ``trained``.
+        initial_q: The initial Q of each of its matrices, by index among ``trained``.
 
     Attributes:
         indices: Those indices, in the order of the factors.
     """
 
     def __init__(
-        self, trained: Sequence[Tensor], x: Buckets, buffer: int, first: Mapping[int, Tensor]
+        self, trained: Sequence[Tensor], x: Buckets, buffer: int, initial_q: Mapping[int, Tensor]
     ) -> None:
-        self.indices = sorted(first, key=lambda i: (trained[i].shape, i))
+        self.indices = sorted(initial_q, key=lambda i: (trained[i].shape, i))
         self._buffer = buffer
         starts = dict(zip(x[buffer].indices, x[buffer].starts, strict=True))
         self._batches = list(_find_batches(trained, self.indices, starts))
         self._rows = [len(trained[i]) for i in self.indices]
-        self._columns = [len(first[i]) for i in self.indices]
-        self._first = torch.cat([first[i] / math.sqrt(len(first[i])) for i in self.indices])
-        self._rank = self._first.shape[1]
-        device = self._first.device
-        # For each row of Q, the number of its matrix.
-        owners = torch.repeat_interleave(torch.tensor(self._columns, device="cpu"))
-        self._owners = owners.to(device)
+        self._columns = [len(initial_q[i]) for i in self.indices]
+        self._initial_q = torch.cat(
+            [initial_q[i] / math.sqrt(len(initial_q[i])) for i in self.indices]
+        )
+        self._rank = self._initial_q.shape[1]
+        device = self._initial_q.device
+        # For each row of Q, the index of its matrix.
+        matrix_of_row = torch.repeat_interleave(torch.tensor(self._columns, device="cpu"))
+        self._matrix_of_row = matrix_of_row.to(device)
         self._paddings = _plan_paddings(self._rows, _SMALL_FACTOR // self._rank, device)
 
     def add(self, error: Buckets, gradients: Sequence[Tensor]) -> list[Tensor]:
@@ -133,12 +135,12 @@ class Matrices:
         if P.is_cpu:
             arrays = [p.numpy() for p in P.split_with_sizes(self._rows)]
             return torch.cat([torch.from_numpy(orthonormal(p)) for p in arrays])
-        parts = P.split_with_sizes([len(padding.places) for padding in self._paddings])
+        parts = P.split_with_sizes([len(padding.row_indices) for padding in self._paddings])
         results = []
-        for part, (count, rows, places) in zip(parts, self._paddings, strict=True):
-            padded = part.new_zeros(count * rows, self._rank).index_copy_(0, places, part)
+        for part, (count, rows, row_indices) in zip(parts, self._paddings, strict=True):
+            padded = part.new_zeros(count * rows, self._rank).index_copy_(0, row_indices, part)
             factors = _gram_schmidt(padded.view(count, rows, self._rank))
-            results.append(factors.flatten(0, 1).index_select(0, places))
+            results.append(factors.flatten(0, 1).index_select(0, row_indices))
         return torch.cat(results)
 
     def approximate(
@@ -158,8 +160,8 @@ class Matrices:
     def next_factors(self, Q: Tensor) -> dict[int, Tensor]:
         """Return each matrix's Q, with zero columns reinitialized, since they would stay zero."""
         nonzeros = Q.new_zeros(len(self.indices), self._rank, dtype=torch.int32)
-        nonzeros.index_add_(0, self._owners, (Q != 0).int())
-        Q = Q.where(nonzeros.index_select(0, self._owners) > 0, self._first)
+        nonzeros.index_add_(0, self._matrix_of_row, (Q != 0).int())
+        Q = Q.where(nonzeros.index_select(0, self._matrix_of_row) > 0, self._initial_q)
         return dict(zip(self.indices, Q.split_with_sizes(self._columns), strict=True))
 
     def _split(self, factors: Tensor, lengths: list[int]) -> Iterator[Tensor]:
@@ -190,11 +192,11 @@ def _approximate(g: Tensor, M: Tensor, P: Tensor, Q: Tensor) -> None:
 
 
 class _Padding(NamedTuple):
-    """A padded batch of shape (factors, rows, rank), and the places of the actual rows in it."""
+    """A padded batch of shape (factors, rows, rank), and the indices of its unpadded rows."""
 
     factors: int
     rows: int
-    places: Tensor
+    row_indices: Tensor
 
 
 def _plan_paddings(rows: Sequence[int], small: int, device: torch.device) -> list[_Padding]:
@@ -204,8 +206,8 @@ def _plan_paddings(rows: Sequence[int], small: int, device: torch.device) -> lis
         lengths = torch.tensor(list(similar), device="cpu")
         longest = int(lengths[-1])
         is_filled = torch.arange(longest, device="cpu") < lengths[:, None]
-        places = is_filled.flatten().nonzero()[:, 0]
-        paddings.append(_Padding(len(lengths), longest, places.to(device)))
+        row_indices = is_filled.flatten().nonzero()[:, 0]
+        paddings.append(_Padding(len(lengths), longest, row_indices.to(device)))
     return paddings
 
 
@@ -213,11 +215,11 @@ def _gram_schmidt(P: Tensor) -> Tensor:
     """Apply :func:`orthonormal` to a batch of matrices, without a branch on their values."""
     rows = P.mT.double().contiguous()
     rows /= rows.abs().amax(2, keepdim=True).clamp_(min=sys.float_info.min)
-    least = 32 * torch.finfo(P.dtype).eps * torch.linalg.vector_norm(rows, dim=2, keepdim=True)
+    tolerance = 32 * torch.finfo(P.dtype).eps * torch.linalg.vector_norm(rows, dim=2, keepdim=True)
     for k in range(P.shape[2]):
         row = rows[:, k : k + 1]
         for _ in range(2 if k else 0):
             row -= row @ rows[:, :k].mT @ rows[:, :k]
         norm = torch.linalg.vector_norm(row, dim=2, keepdim=True)
-        row *= norm.reciprocal().masked_fill_(norm <= least[:, k : k + 1], 0.0)
+        row *= norm.reciprocal().masked_fill_(norm <= tolerance[:, k : k + 1], 0.0)
     return rows.to(P.dtype).mT

@@ -21,21 +21,21 @@ class TensorStack(NamedTuple):
     Attributes:
         parameter: The first.
         indices: Their indices among the trained parameters.
-        places: Their indices among those that have elements.
+        message_indices: Their indices in a message, which omits empty parameters.
     """
 
     parameter: Tensor
     indices: list[int]
-    places: list[int]
+    message_indices: list[int]
 
     @staticmethod
     def of(r: Replica, *, fused: bool) -> list[TensorStack]:
         """Return the stacks of a model; unless ``fused``, each is one parameter."""
         keys = {i: (p.shape, p.stride(), p.dtype) for i, p in enumerate(r.trained) if p.numel()}
-        places = {i: place for place, i in enumerate(keys)}
+        message_indices = {i: position for position, i in enumerate(keys)}
         nbytes = min(r.auto_bytes, r.x.nbytes // COUNT) if fused else 0
         return [
-            TensorStack(r.trained[group[0]], group, [places[i] for i in group])
+            TensorStack(r.trained[group[0]], group, [message_indices[i] for i in group])
             for group in group_tensors(r.trained, keys, nbytes)
         ]
 
@@ -57,5 +57,5 @@ class TensorStack(NamedTuple):
 
     def collect(self, message: Parts) -> list[Tensor]:
         """Stack the arrays that a message has for these parameters, before their last axis."""
-        fields = zip(*(message[place] for place in self.places), strict=True)
+        fields = zip(*(message[i] for i in self.message_indices), strict=True)
         return [torch.stack(arrays, -2).to(self.parameter.device) for arrays in fields]

@@ -127,14 +127,14 @@ class AllReduce(Strategy[State]):
         unbucketed = self._has_errors and max_bytes is None and algorithm == "auto"
         if unbucketed or (self.compressor is not None and algorithm not in FAMILIES):
             algorithm = "flat"
-        how = {
+        options = {
             "algorithm": algorithm,
             "compressor": self.compressor,
             "error_feedback": self._has_errors,
             "overlap": self.overlap,
             "reorder": self.reorder,
         }
-        return r.gradient_buckets(max_bytes, how)
+        return r.gradient_buckets(max_bytes, options)
 
     def synchronize(self, r: Replica, s: State) -> State:
         """Average the gradients."""

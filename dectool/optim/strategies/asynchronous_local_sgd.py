@@ -80,14 +80,14 @@ class AsynchronousLocalSGD(Periodic[RoundState]):
     def outer(self, r: Replica, s: RoundState) -> RoundState:
         """Apply this round's pseudo-gradient, and start the next round from the global model."""
         window = r.comm.windows[self.name]
-        share = self.lr / math.sqrt(r.comm.size)
+        scale = self.lr / math.sqrt(r.comm.size)
         # Turn `start` into the update -γ (x⁰ - x) / √n, and add it to the global model on rank 0.
-        by_pieces(lambda start, x: start.sub_(x).mul_(-share), s.start, r.x)
+        by_pieces(lambda start, x: start.sub_(x).mul_(-scale), s.start, r.x)
         with brief_work():
             s = add_update(r, s, window, s.start)
             # Read the global model into the same memory, and load it.
             if (model := window._read_into(s.start.flats, 0)) is not None:  # if rank 0 answers
                 r.x = clear_padding(window, s.start.of(model))
-        # The next round starts at the model, which is still this rank's own if rank 0 is away.
+        # The next round starts at the model, which is still the local one if rank 0 is unavailable.
         by_pieces(torch.Tensor.copy_, s.start, r.x)
         return s

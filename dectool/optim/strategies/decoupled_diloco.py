@@ -181,10 +181,10 @@ class DecoupledDiLoCo(Strategy[_DecoupledState]):
             return self._report(r, s, weight)
         # The pseudo-gradient d = x⁰ - x.
         d = change(s.start, r.position(s.start))
-        # allreduce returns the mean weight, so the share is n wᵢ. The mean over ranks that follows
+        # allreduce returns the mean weight, so the scale is n wᵢ. The mean over ranks that follows
         # divides by n, which gives Σ wᵢ dᵢ.
-        share = weight / r.comm.allreduce(weight)
-        by_pieces(lambda d: d.mul_(share), d)
+        scale = weight / r.comm.allreduce(weight)
+        by_pieces(lambda d: d.mul_(scale), d)
         average(r, d)
         nesterov(s.start, d, s.m, self.lr, self.momentum)
         r.x = s.start
@@ -235,7 +235,7 @@ class DecoupledDiLoCo(Strategy[_DecoupledState]):
                 # Reset the weight and the count, and advance the version.
                 tally.add(np.array([-total_weight, -count, 1.0]), [0])
                 version += 1
-            # If the global model has not changed, this rank continues from its own.
+            # If the global model has not changed, this rank continues from its local model.
             if has_quorum or version != s.version:
                 r.x = d.of(model._read_into(d.flats, 0))
         # The next round starts at the model.

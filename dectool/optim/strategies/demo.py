@@ -54,8 +54,8 @@ class DeMo(Strategy[_DeMoState]):
         keep: Entries k kept per block.
         chunk: Longest side of a block; sides divide those of the weight.
         decay: Momentum decay β, in [0, 1).
-        offload: Whether δ is kept in host memory when the model is on a GPU. It visits the GPU one
-            tensor at a time, in every step, and the results are bitwise the same.
+        offload: Whether δ is kept in host memory when the model is on a GPU. It is copied to the
+            GPU one tensor at a time, in every step, and the results are bitwise identical.
 
     References:
         B. Peng, J. Quesnelle & D. P. Kingma, DeMo: Decoupled momentum optimization, 2024,
@@ -125,12 +125,12 @@ class DeMo(Strategy[_DeMoState]):
             # PyTorch's optimizers skip a parameter without a gradient too.
             if p.is_meta or not has_gradient_by_rank[:, i].any():
                 continue
-            # Another rank has a gradient, so update δ now, which _extract has put off.
+            # Another rank has a gradient, so update δ now, which _extract has deferred.
             if p.grad is None:
                 with on_device_of(p, deltas[i]) as flat:
                     chunks = blocks.tiles.split(view_like(flat, p))
-                    for delta, own_components in zip(chunks, sent[i], strict=True):
-                        delta.mul_(self.decay).sub_(blocks.mean([own_components], delta))
+                    for delta, local_components in zip(chunks, sent[i], strict=True):
+                        delta.mul_(self.decay).sub_(blocks.mean([local_components], delta))
             chunks = blocks.tiles.split(view_like(x_views[i], p))
             # x ← x - η (sign(F⁻¹ q̄) + λ x), a few rows of blocks at a time.
             for x, all_components in zip(chunks, gathered, strict=True):

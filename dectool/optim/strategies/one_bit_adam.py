@@ -135,7 +135,7 @@ class OneBitAdam(FrozenAdam):
             )
         s = self.init(r).replace(**{name: saved[name] for name in ("m", "v", "error")})
         # Format 1 has one block of server error per dtype. Adding n times as much to this rank's
-        # own error has the same effect on the mean.
+        # local error has the same effect on the mean.
         dtypes = dict.fromkeys(p.dtype for p in r.trained)
         for dtype, block in zip(dtypes, saved["mean_error"], strict=True):
             # The position of each parameter relative to this rank's block; their overlap is added.

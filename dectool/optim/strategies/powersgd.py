@@ -78,12 +78,14 @@ class PowerSGD(Strategy[_PowerState]):
 
     def init(self, r: Replica) -> _PowerState:
         """Initialize the error feedback to zero."""
-        first = {i: self._first(p) for i, p in enumerate(r.trained) if self._fits(p)}
-        by_buffer = [{i: first[i] for i in bucket.indices if i in first} for bucket in r.x]
+        initial_q = {
+            i: self._initial_q(p) for i, p in enumerate(r.trained) if self._is_compressible(p)
+        }
+        by_buffer = [{i: initial_q[i] for i in bucket.indices if i in initial_q} for bucket in r.x]
         r.pipeline.constants[Matrices] = [
             Matrices(r.trained, r.x, buffer, Q) for buffer, Q in enumerate(by_buffer) if Q
         ]
-        return _PowerState(error=r.zeros(), right=list(first.values()), since=r.k)
+        return _PowerState(error=r.zeros(), right=list(initial_q.values()), since=r.k)
 
     def synchronize(self, r: Replica, s: _PowerState) -> _PowerState:
         """Replace the gradients by the low-rank approximation of their mean.
@@ -134,7 +136,7 @@ class PowerSGD(Strategy[_PowerState]):
         right = [q.to(r.trained[0].device) for q in saved["right"]]
         return _PowerState(**{"since": 0, **saved, "right": right})
 
-    def _fits(self, p: torch.nn.Parameter) -> bool:
+    def _is_compressible(self, p: torch.nn.Parameter) -> bool:
         """Return whether the factors of a parameter are smaller than itself."""
         if p.dim() < 2 or not p.numel():
             return False
@@ -142,7 +144,7 @@ class PowerSGD(Strategy[_PowerState]):
         columns = p.numel() // len(p)
         return min(self.rank, rows, columns) * (rows + columns) < p.numel()
 
-    def _first(self, p: torch.nn.Parameter) -> torch.Tensor:
+    def _initial_q(self, p: torch.nn.Parameter) -> torch.Tensor:
         """Return the initial Q of a parameter, shape (columns, rank)."""
         columns = p.numel() // len(p)
         dtype = torch.promote_types(p.dtype, torch.float32)

@@ -81,7 +81,7 @@ class SparseLoCo(Periodic[_SparseState]):
             by the number of ranks that sent it.
         delay: Steps τ that the exchange overlaps with training, below H.
         offload: Whether :math:`x^0` and e are kept in host memory when the model is on a GPU. They
-            visit the GPU one bucket at a time, and the results are bitwise the same.
+            are copied to the GPU one bucket at a time, and the results are bitwise identical.
 
     References:
         A. Sarfi, B. Thérien, J. Lidin & E. Belilovsky, Communication efficient LLM pre-training
@@ -151,14 +151,14 @@ class SparseLoCo(Periodic[_SparseState]):
         s = super().step(r, s)
         # With a delay, send τ steps before the round ends; outer() applies the result.
         if self.delay and (r.k + 1 + self.delay) % self.every == 0:
-            s = self._complete_flight(r, s)
+            s = self._complete_gather(r, s)
             return s.replace(flight=PendingGather(r.comm, self._compress(r, s)))
         return s
 
     def outer(self, r: Replica, s: _SparseState) -> _SparseState:
         """Take the outer step; without a delay, exchange the largest entries first."""
         # Apply the messages that were sent earlier, as they are with a delay.
-        s = self._complete_flight(r, s)
+        s = self._complete_gather(r, s)
         if not self.delay:
             gather = PendingGather(r.comm, self._compress(r, s))
             self._apply(r, s, gather, keeps_progress=False)
@@ -214,7 +214,9 @@ class SparseLoCo(Periodic[_SparseState]):
                 # The model began at start rounded to its dtype, which is no local progress.
                 e.mul_(self.decay).add_(x0.to(p.dtype).to(x0.dtype) - x)
             encoded, q = self._encode(stack.view(error))
-            messages.update(zip(stack.places, map(list, zip(*encoded, strict=True)), strict=True))
+            messages.update(
+                zip(stack.message_indices, map(list, zip(*encoded, strict=True)), strict=True)
+            )
             if not p.is_meta:
                 _subtract(stack.view(error), *q)
                 stack.write(errors, error)
@@ -225,9 +227,9 @@ class SparseLoCo(Periodic[_SparseState]):
             r.changed()
         # Charge a simulated clock with the time of the compression.
         r.comm._clock.spend("compress", r.x.nbytes)
-        return [messages[place] for place in sorted(messages)]
+        return [messages[i] for i in sorted(messages)]
 
-    def _complete_flight(self, r: Replica, s: _SparseState) -> _SparseState:
+    def _complete_gather(self, r: Replica, s: _SparseState) -> _SparseState:
         """Take the outer step of the exchange in flight.
 
         There is none if the state was reset, resized or resharded since it was sent. A run that
@@ -248,8 +250,8 @@ class SparseLoCo(Periodic[_SparseState]):
         With ``keeps_progress``, the model has trained on from x⁰ - α qᵢ since this rank sent qᵢ. It
         is then set to the new x⁰ plus that progress. Otherwise the model is left to the caller.
         """
-        # `place` is the index of this rank's message (`inserted`) among those of the others.
-        others, place = gather.wait()
+        # `index` is the position of this rank's message (`inserted`) among the others.
+        others, index = gather.wait()
         # Charge a simulated clock with decoding one model per other rank. Each array in `others`
         # has a row for each of those ranks.
         r.comm._clock.spend("decompress", (len(others[0][0]) if others else 0) * r.x.nbytes)
@@ -260,19 +262,19 @@ class SparseLoCo(Periodic[_SparseState]):
             # All ranks sum the messages in rank order, so that x⁰ stays bitwise equal.
             pairs = zip(stack.collect(others), stack.collect(gather.inserted), strict=True)
             q = self._decode(
-                p, *(torch.cat([rows[:place], own[None], rows[place:]]) for rows, own in pairs)
+                p, *(torch.cat([rows[:index], local[None], rows[index:]]) for rows, local in pairs)
             )
             start = stack.read(starts)
             x0 = stack.view(start)
             if keeps_progress:
-                own_q = q[0][place], q[1][place]
+                local_q = q[0][index], q[1][index]
                 # After a rejoin or a resume, the model may have continued from another message
                 # than the one that completes the gather.
                 if gather.value is not gather.inserted:
-                    own_q = self._decode(p, *stack.collect(gather.value))
+                    local_q = self._decode(p, *stack.collect(gather.value))
                 model = stack.read(models)
                 # Round the prediction as the model did, so that rounding is no progress.
-                progress = stack.view(model) - self._predict(x0, own_q).to(p.dtype).to(x0.dtype)
+                progress = stack.view(model) - self._predict(x0, local_q).to(p.dtype).to(x0.dtype)
             for indices, values in zip(q[0], self.lr * self._terms_of_mean(q, x0), strict=True):
                 _subtract(x0, indices, values)
             stack.write(starts, start)
@@ -280,9 +282,9 @@ class SparseLoCo(Periodic[_SparseState]):
                 stack.view(model).copy_(progress.add_(x0.to(p.dtype)))
                 stack.write(models, model)
 
-    def _predict(self, start: Tensor, own: _Sparse) -> Tensor:
+    def _predict(self, start: Tensor, local: _Sparse) -> Tensor:
         """Return the result of the outer step if the mean were this rank's message."""
-        indices, values = own
+        indices, values = local
         predicted = start.clone()
         _subtract(predicted, indices, self.lr * values)
         return predicted

@@ -129,9 +129,9 @@ class StreamingDiLoCo(OuterSteps[_StreamingState]):
         x = _flat.widen(x)
         by_pieces(lambda x, G: x.mul_(self.mix).add_((1 - self.mix) * G), x, G)
         # The fragments may be copies, so write them back.
-        for whole, fragment in ((r.x, x), (s.common, G), (s.m, m)):
-            for bucket, values in zip(whole, fragment.flats, strict=True):
-                _flat.write(bucket, values, self._edge(bucket, p))
+        for full_array, fragment in ((r.x, x), (s.common, G), (s.m, m)):
+            for bucket, values in zip(full_array, fragment.flats, strict=True):
+                _flat.write(bucket, values, self._fragment_start(bucket, p))
         r.changed()
         return s.replace(flight=None)
 
@@ -145,12 +145,14 @@ class StreamingDiLoCo(OuterSteps[_StreamingState]):
             **{**saved, "flight": None if sent is None else self._start_allreduce(r, sent)}
         )
 
-    def _edge(self, bucket: Bucket, p: int) -> int:
+    def _fragment_start(self, bucket: Bucket, p: int) -> int:
         """Return the first element of fragment p."""
         return _flat.numel(bucket) * p // self.fragments
 
     def _fragment(self, x: Buckets, p: int) -> Buckets:
-        return _flat.as_buckets([_flat.read(b, self._edge(b, p), self._edge(b, p + 1)) for b in x])
+        return _flat.as_buckets(
+            [_flat.read(b, self._fragment_start(b, p), self._fragment_start(b, p + 1)) for b in x]
+        )
 
     def _start_allreduce(self, r: Replica, d: Any) -> PendingAllReduce:
         if self.compressor is None:
