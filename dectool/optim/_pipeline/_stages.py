@@ -154,7 +154,7 @@ def mean_with_feedback(
     blocking: bool,
     owners: Sequence[int] | None = None,
 ) -> Request[list[Any]]:
-    """Start the mean of :mod:`.operations._error_feedback`; return it and both errors.
+    """Start the mean of :mod:`._error_feedback`; return it and both errors.
 
     ``mean_error`` is one of the blocks of the ``owners``, so other members start without it.
     """
