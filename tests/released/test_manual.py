@@ -44,9 +44,7 @@ class Upgrade:
         return replace(block, code=block.code.replace(self.old, self.new), output=output)
 
 
-UPGRADES: list[Upgrade] = [
-    Upgrade("docs/comparing.md", 214, "Plans charge `AllReduce` fewer launches", "593-", "592-"),
-]
+UPGRADES: list[Upgrade] = []
 """Each block that an upgrade step changes."""
 
 

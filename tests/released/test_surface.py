@@ -73,7 +73,7 @@ def test_released_names_and_arguments_are_there(module: str) -> None:
 
 def test_released_flags_are_there() -> None:
     released = {line for line in RELEASED if re.match(r"dectool\.cli:\w+ ", line)}
-    assert len(released) == 239
+    assert len(released) == 243
     assert not released - flags()
 
 
