@@ -63,6 +63,19 @@ def test_a_sum_in_a_replay_raises_and_is_named_before(tmp_path):
 
 
 @pytest.mark.nightly
+def test_a_sum_in_the_replay_of_a_sharded_model_names_its_way_to_register(tmp_path):
+    script = SCRIPT.replace("nn.parallel.DistributedDataParallel", "distributed.fsdp.fully_shard")
+    script = script.replace("import torch,", "import torch, torch.distributed.fsdp,")
+    options = "-n", 2, "--strategy=allreduce", "--missing=self", "--compute=constant:1"
+    options += "--ranks-per-worker=1", f"--fault={RESTART}"
+    path = written(tmp_path, script + "        dist.all_reduce(x * 1)")
+    output = call(*DECTOOL, path, *options, succeeds=False)
+    assert "rank 1 is catching up, so the allreduce at" in output
+    assert "the optimizer of an FSDP model" in " ".join(output.split())
+    assert "DDP" not in output
+
+
+@pytest.mark.nightly
 def test_the_collectives_of_a_framework_survive_a_restart(tmp_path):
     body = """        from accelerate import Accelerator
         accelerator = Accelerator(cpu=True)

@@ -120,7 +120,7 @@ def test_either_worker_loses_a_process_and_rejoins(tmp_path, monkeypatch, strate
     output = call(*DECTOOL, SCRIPTS / "rejoining_shards.py", *options, "--", tmp_path, "3,0")
     assert sorted(re.findall(r"rank (\d) has rejoined", output)) == [*"0123"]
     assert "DDP" not in output
-    assert "the optimizer of an FSDP model" in " ".join(output.split())
+    assert "register" not in output  # the script has marked its sum as a metric
     step, weights, _, lr = torch.load(tmp_path / "0.pt")
     for rank in range(4):
         found = torch.load(tmp_path / f"{rank}.pt")
