@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from dectool._utils._patches import PLANNERS, Patch
 
+COMPILER_MODULES = "torch._dynamo", "torch._compile"
+"""How the names of the modules begin whose decorators wrap PyTorch's functions."""
+
 _LOADER = "torch.utils.data.dataloader"
 _LIGHTNING = "lightning.pytorch", "pytorch_lightning"
 _SCRIPT, _SIMULATED, _GPU = "any script", "a simulated script", "the virtual GPU"

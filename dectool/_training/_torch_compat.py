@@ -38,6 +38,9 @@ def disable_compiler_lazily(function: Callable[..., Any]) -> Any:
 # -- modules and operators ---------------------------------------------------------------------
 
 
+TO_COPY = _torch.ops.aten._to_copy.default
+"""The operator behind ``Tensor.to``."""
+
 COMPILED_PREFIX = "_orig_mod."
 """Prefix that ``torch.compile`` adds to the names of a module's parameters."""
 

@@ -17,7 +17,7 @@ from torch.utils.flop_counter import flop_registry
 
 from dectool._gpu_work import ATTENTION, CONVOLUTION, DEPTHWISE, OTHER, PRODUCT, Operator
 from dectool._training._tensors import find_tensors
-from dectool._training._torch_compat import DispatchMode, allows_tf32
+from dectool._training._torch_compat import TO_COPY, DispatchMode, allows_tf32
 from dectool._training.cost._live_memory import LiveMemory
 from dectool._training.cost._widening import call_widened, should_widen
 from dectool._utils._torch_compat import mutates, name_arguments
@@ -148,7 +148,7 @@ def _is_free(op: Any) -> bool:
 
 def _is_upload(op: Any, args: Any, kwargs: dict[str, Any]) -> bool:
     """Return whether an operator only moves a tensor to a GPU, which is free on a virtual one."""
-    if op is not torch.ops.aten._to_copy.default or not args[0].is_cpu:
+    if op is not TO_COPY or not args[0].is_cpu:
         return False
     is_cast = kwargs.get("dtype", args[0].dtype) != args[0].dtype
     return not is_cast and str(kwargs.get("device")).startswith("cuda")

@@ -19,7 +19,7 @@ from types import CodeType, FrameType, ModuleType
 from typing import Any
 
 from dectool._display._tracebacks import LIBRARIES as _INSTALLED
-from dectool._training._script_patches import MODULE_ATTRIBUTES, WARNINGS
+from dectool._training._script_patches import COMPILER_MODULES, MODULE_ATTRIBUTES, WARNINGS
 from dectool._utils._patches import Patch
 from dectool._utils._torch_versions import note_untested_torch
 from dectool.backends.devices._visibility import has_device
@@ -163,7 +163,7 @@ def is_scripts_collective() -> bool:
     while frame.f_back is not None and package(frame) in _MACHINERY:
         # Wrappers of functions, such as decorators, do not count.
         name = frame.f_globals["__name__"]
-        if package(frame) == "torch" and not name.startswith(("torch._dynamo", "torch._compile")):
+        if package(frame) == "torch" and not name.startswith(COMPILER_MODULES):
             entry = name
         frame = frame.f_back
     return is_scripts(frame) and entry in _COLLECTIVES
