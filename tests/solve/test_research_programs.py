@@ -118,7 +118,13 @@ def test_a_prediction_has_the_graphs_of_the_default_seed():
 
 @pytest.mark.parametrize(
     ("backend", "n"),
-    [("sim", 10**7), ("stacked", 10**9), ("mpi", 10**4), ("elastic", 10**4), ("sim", 10**400)],
+    [
+        ("sim", 10**7),
+        ("stacked", 10**9),
+        ("mpi", 10**4),
+        ("elastic", 10**4),
+        pytest.param("sim", 10**400, id="sim-1e400"),
+    ],
 )
 def test_more_ranks_than_fit_are_refused_at_once(backend, n, monkeypatch):
     for limit in ("memory_limit", "find_node_limit"):
