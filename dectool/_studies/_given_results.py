@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import itertools
 import os
+import secrets
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -56,8 +57,10 @@ def _hash_entries(function: Any) -> set[bytes]:
     hasher = Hasher(list_sampled_parts, os.getcwd())
     hashes = set()
     for entry in itertools.islice(list_entries(function), MOST_ENTRIES):
-        with suppress(Exception):  # any object may be a result, and none must fail a run
+        try:
             hashes.add(hasher.digest(tuple(entry)))
+        except Exception:  # any object may be a result; without a hash, no stored run is reused
+            hashes.add(secrets.token_bytes())
     return hashes
 
 

@@ -104,3 +104,13 @@ def test_a_run_on_an_outdated_result_is_not_reused_without_it(scope):
     assert compare(scope, **options) == {1}  # as in a loop
     scope["target"].cache_clear()
     assert compare(scope, **options) == {2}
+
+
+def test_a_run_on_a_result_without_a_hash_is_not_reused(scope, monkeypatch):
+    def fail(value):
+        raise TypeError("no hash")
+
+    monkeypatch.setattr("dectool._studies._given_results.list_sampled_parts", fail)
+    for value in 5, 7:
+        scope["target"]()[:] = value
+        assert compare(scope, processes=1, directory="results") == {value}

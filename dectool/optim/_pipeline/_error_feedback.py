@@ -89,7 +89,9 @@ def _mean_among(
 ) -> Any:
     """Compute the compressed mean among some ranks; return the mean's error."""
     C, draws, mean_error = feedback
-    n, group_rank, dtype = len(ranks), ranks.index(ops.rank), layout.dtypes[0]
+    n = len(ranks)
+    group_rank = ranks.index(ops.rank)
+    dtype = layout.dtypes[0]
     width = -(-z.size // n)
     if not width:
         return None
