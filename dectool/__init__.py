@@ -59,7 +59,7 @@ if TYPE_CHECKING:  # for editors; __getattr__ imports them when a program runs
     from dectool.integrations.script import run_script
 del TYPE_CHECKING
 
-__version__ = "0.13.0"
+__version__ = "0.14.0.dev0"
 
 __all__ = [
     "Cluster",

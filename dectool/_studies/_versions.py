@@ -18,7 +18,7 @@ from typing import Any
 from dectool._io._lookup import ABSENT, create_directory, exists
 from dectool._utils._warnings import Advice
 
-OLDEST_VALID = "0.13.0"
+OLDEST_VALID = "0.14.0"
 """The latest version that has corrected a result; runs of earlier ones are computed again."""
 
 VERSION = "version"
