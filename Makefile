@@ -91,7 +91,7 @@ FILES := pyproject.toml constraints.txt setup.py \
 .DEFAULT_GOAL := help
 # Two targets must not install into one environment at a time.
 .NOTPARALLEL:
-.PHONY: help demo demo-training test test-slow test-all test-parallel test-timed test-manual test-cuda test-windows tiers bytecode etcd slurm resolve oldest newest oldest-torch newest-torch lint docs notebooks pages bench bench-all gpu clean
+.PHONY: help demo demo-training test test-slow test-all test-parallel test-timed test-manual test-cuda test-windows tiers etcd slurm resolve oldest newest oldest-torch newest-torch lint docs notebooks pages bench bench-all gpu clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-9s %s\n", $$1, $$2}' Makefile
@@ -138,13 +138,6 @@ test-windows: $(WINE_ENV)/.tests $(VENV)/.dev  ## the research tests on Python f
 
 tiers: $(VENV)/.dev  ## measure the tests, and choose their tiers in tests/costly.txt and tests/nightly.txt
 	$(STARTUP) OPENBLAS_NUM_THREADS=1 OMP_NUM_THREADS=1 $(BIN)/python -m tests.tiers $(PARALLEL)
-
-# Caches the bytecode of the largest dependencies. Otherwise each pytest worker and Sphinx, which
-# start together, compile the same modules.
-bytecode: $(VENV)/.dev
-	$(STARTUP) $(BIN)/python -c 'import hypothesis.extra.numpy, ipykernel.kernelapp, lightning, \
-	  matplotlib.pyplot, networkx, pandas, pytest, scipy.stats, sklearn.datasets, torch._dynamo, \
-	  torch.distributed.checkpoint, torch.distributed.fsdp, transformers.trainer'
 
 etcd:  ## install etcd into .etcd for the tests that need it, unless it is on the PATH
 	.ci/etcd

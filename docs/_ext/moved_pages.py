@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from sphinx.application import Sphinx
+if TYPE_CHECKING:  # a test reads the tables below, in an environment without Sphinx
+    from sphinx.application import Sphinx
 
 MOVED: dict[str, str] = {
     "accuracy": "benchmarks#simulated-against-real-time",
