@@ -26,8 +26,14 @@ SAMPLE ?= 0
 # SHARD=2/3 runs the second of three disjoint parts of the cases.
 SHARD ?= 1/1
 UNSAMPLED = $(filter all,$(SAMPLE))
-# NIGHTLY=1 includes the tests marked nightly or large.
+# NIGHTLY=1 includes the cases of tests/nightly.txt, and the tests marked large.
 NIGHTLY ?=
+# SHARE=1 includes a share of the nightly cases, which the hash in COMMIT chooses.
+SHARE ?=
+COMMIT ?= $(shell git rev-parse --short=8 HEAD 2> /dev/null || echo 0)
+TIER = $(if $(NIGHTLY),all,$(if $(SHARE),share --commit=$(COMMIT),none))
+# MEASURE=FOLDER stores each case's time and functions there.
+MEASURE ?=
 # --no-compile: most installed modules are never imported.
 PIP = $(BIN)/python -m pip --disable-pip-version-check install --quiet --no-compile $(VERSIONS)
 # The environments of CI are installed with uv, which takes a fraction of pip's time.
@@ -43,7 +49,8 @@ STARTUP := PYTHONPATH=$(CURDIR)/tests/startup
 # Tests run on all cores, where BLAS threads would only compete with each other.
 tests = $(STARTUP) OPENBLAS_NUM_THREADS=1 OMP_NUM_THREADS=1 $(if $(UNSAMPLED),DECTOOL_TEST_CRASHES=all) \
   $(BIN)/python -m pytest --sample=$(SAMPLE) --shard=$(SHARD) --durations=15 --junitxml=build/tests/$(1).xml \
-  -m "$(2)$(if $(NIGHTLY),, and not nightly and not large)$(if $(ONLY), and ($(ONLY)))"
+  --nightly=$(TIER) $(if $(MEASURE),--measure=$(MEASURE)) \
+  -m "$(2)$(if $(NIGHTLY),, and not large)$(if $(ONLY), and ($(ONLY)))"
 PARALLEL := -n auto --maxprocesses 8 --dist loadfile
 # A subset may have no test in a tier, which pytest reports with exit status 5.
 SUBSET := $(if $(TESTS),$(TESTS) || [ $$? = 5 ])
@@ -91,7 +98,7 @@ FILES := pyproject.toml constraints.txt setup.py \
 .DEFAULT_GOAL := help
 # Two targets must not install into one environment at a time.
 .NOTPARALLEL:
-.PHONY: help demo demo-training test test-slow test-all test-parallel test-timed test-manual test-cuda test-windows tiers etcd slurm resolve oldest newest oldest-torch newest-torch lint docs notebooks pages bench bench-all gpu clean
+.PHONY: help demo demo-training test test-slow test-share test-all test-parallel test-timed test-manual test-cuda test-windows fast-tier measure tiers etcd slurm resolve oldest newest oldest-torch newest-torch lint docs notebooks pages bench bench-all gpu clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-9s %s\n", $$1, $$2}' Makefile
@@ -116,6 +123,10 @@ test-all: NIGHTLY = 1
 test-all: STARTUP =
 test-all: test-parallel test-timed  ## the fast, slow and nightly tests, with every case
 
+test-share: TIER = only-share --commit=$(COMMIT)
+test-share: ONLY = not manual
+test-share: test-parallel test-timed test-cuda  ## only the nightly tests that CI adds for this commit
+
 # Both tiers in one session, which collects the tests and starts the MPI processes once.
 test-parallel: $(VENV)/.dev
 	$(call tests,parallel,not timed) $(PARALLEL) $(SUBSET)
@@ -136,8 +147,16 @@ test-windows: $(WINE_ENV)/.tests $(VENV)/.dev  ## the research tests on Python f
 	bash -o pipefail -c '$(WINE_ENV)/python .ci/windows.py "$$@" < /dev/null 2>&1 | cat' - $(TESTS)
 	$(BIN)/python -m tests.windows.exchange resume build/windows
 
-tiers: $(VENV)/.dev  ## measure the tests, and choose their tiers in tests/costly.txt and tests/nightly.txt
-	$(STARTUP) OPENBLAS_NUM_THREADS=1 OMP_NUM_THREADS=1 $(BIN)/python -m tests.tiers $(PARALLEL)
+fast-tier: $(VENV)/.dev  ## measure the tests that no marker makes slow, and write tests/costly.txt
+	$(STARTUP) OPENBLAS_NUM_THREADS=1 OMP_NUM_THREADS=1 $(BIN)/python -m tests.fast_tier $(PARALLEL)
+
+# Some tests run in both environments, and their later measurement counts.
+measure:  ## run all tiers, and store each case's time and functions in build/tiers; TESTS adds a part
+	$(if $(TESTS),,rm -rf build/tiers)
+	$(MAKE) --keep-going $(if $(TESTS),,test-cuda) test test-slow NIGHTLY=1 MEASURE=build/tiers
+
+tiers: $(VENV)/.dev  ## choose the tests of CI from build/tiers, and write tests/nightly.txt
+	$(BIN)/python -m tests.tiers build/tiers
 
 etcd:  ## install etcd into .etcd for the tests that need it, unless it is on the PATH
 	.ci/etcd

@@ -107,7 +107,7 @@ def run_fast_tier(python: Path, build: Path, arguments: list[str]) -> int:
     shutil.copytree(ROOT, checkout, symlinks=True, ignore=ignore)
     install(python, "--no-binary", "dectool", "--editable", f"{checkout}[{','.join(TESTING)}]")
     os.environ["PYTHONPATH"] = str(checkout / "tests/startup")
-    fast = "not slow and not nightly and not large"
+    fast = "not slow and not large"
     return run_pytest(python, checkout, "newest", "-m", fast, *arguments)
 
 

@@ -20,7 +20,7 @@ from hypothesis import settings
 import dectool
 from tests.clusters import import_module, shared_cluster, stop_shared_clusters
 from tests.profiles import PROFILES
-from tests.tiers import COSTLY, NIGHTLY, read_costly
+from tests.tiers import COSTLY, name_test, read_list
 
 for name, percent in PROFILES.items():
     settings.register_profile(name, derandomize=True, deadline=None, max_examples=percent)
@@ -42,8 +42,8 @@ _CLUSTERS = frozenset({"cluster", "processes", "gpus", "servers"})
 """The fixtures that start such processes."""
 
 
-_IMPLY_SLOW = ("timed", "nightly", "large")
-_SLOW_MODULE = re.compile(r"^pytestmark = [^#\n]*\bmark\.(slow|timed|nightly)\b", re.MULTILINE)
+_IMPLY_SLOW = ("timed", "large")
+_SLOW_MODULE = re.compile(r"^pytestmark = [^#\n]*\bmark\.(slow|timed)\b", re.MULTILINE)
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -68,8 +68,7 @@ def pytest_collection() -> Iterator[None]:
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Add the implied markers, before ``-m`` selects tests."""
-    costly = {} if config.getoption("with_costly") else read_costly(COSTLY.read_text("utf-8"))
-    nightly = {} if config.getoption("with_nightly") else read_costly(NIGHTLY.read_text("utf-8"))
+    costly = {} if config.getoption("with_costly") else read_list(COSTLY)
     for item in items:
         markers = {marker.name for marker in item.iter_markers()}
         fixtures = getattr(item, "fixturenames", ())
@@ -77,13 +76,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         if has_processes or _find_folder(item.path):
             item.add_marker(pytest.mark.processes)
         compiles = "cuda_bodies" in fixtures
-        test, _, case = item.nodeid.partition("[")
-        is_costly = test in costly and case.removesuffix("]") not in costly[test]
+        test = name_test(item.nodeid)
+        is_costly = test in costly and item.nodeid not in costly[test]
         if has_processes or compiles or is_costly or not markers.isdisjoint(_IMPLY_SLOW):
             item.add_marker(pytest.mark.slow)
-        is_listed = test in nightly and case.removesuffix("]") not in nightly[test]
-        if is_listed and item.get_closest_marker("slow"):
-            item.add_marker(pytest.mark.nightly)
     if path := getattr(config, "workerinput", {}).get("process_tests"):
         groups = {item.nodeid: group for item in items if (group := _process_group(item))}
         Path(path).write_text(json.dumps(groups), encoding="utf-8")

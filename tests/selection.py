@@ -1,4 +1,7 @@
-"""A pytest plugin that names cases, deselects what cannot run here, and samples the rest."""
+"""A pytest plugin that names cases, deselects what cannot run here, and samples the rest.
+
+Nightly cases are deselected after the sample is drawn, so every tier sees the same sample.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +20,11 @@ from pathlib import Path
 
 import psutil
 import pytest
+
+from tests.tiers import read_nightly
+
+SHARES = 40
+"""The number of parts of the nightly tier, of which a CI run has one."""
 
 SLOW_DOCTESTS = (
     "dectool/_frontend/_planner.py",
@@ -86,8 +94,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--with-costly", action="store_true", help="leave tests/costly.txt in the fast tier"
     )
     parser.addoption(
-        "--with-nightly", action="store_true", help="leave tests/nightly.txt in the slow tier"
+        "--nightly",
+        choices=["all", "none", "share", "only-share"],
+        default="all",
+        help="which cases of tests/nightly.txt run; only-share runs no other test (default: all)",
     )
+    parser.addoption("--commit", default="0", metavar="HASH", help="chooses the nightly share")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -97,6 +109,9 @@ def pytest_configure(config: pytest.Config) -> None:
     shard = re.fullmatch(r"(\d+)/(\d+)", config.getoption("shard"))
     if not (shard and 1 <= int(shard[1]) <= int(shard[2])):
         raise pytest.UsageError(f"--shard={config.getoption('shard')} must be K/N, with K in 1..N")
+    commit = config.getoption("commit")
+    if not re.fullmatch(r"[0-9a-f]+", commit):
+        raise pytest.UsageError(f"--commit={commit} must be a hash, as git rev-parse prints it")
     # pytest-xdist would run no test at all, with the status of an empty selection.
     for argument in config.args:
         if not (config.invocation_params.dir / argument.partition("::")[0]).exists():
@@ -126,9 +141,20 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker(pytest.mark.slow)
 
 
+def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> None:
+    """Accept that a share has no case among the tests of one session."""
+    is_empty = exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED
+    if is_empty and session.config.getoption("nightly") == "only-share":
+        session.exitstatus = pytest.ExitCode.OK
+
+
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     if (seed := terminalreporter.config.getoption("sample")) != "all":
         terminalreporter.line(f"sampled with SAMPLE={seed}; SAMPLE=all runs every case")
+    if terminalreporter.config.getoption("nightly").endswith("share"):
+        commit = terminalreporter.config.getoption("commit")
+        share = choose_share(commit)
+        terminalreporter.line(f"nightly share {share}; make test-share COMMIT={commit} runs it")
     if unavailable():
         terminalreporter.line(f"not on this machine, so deselected: {', '.join(unavailable())}")
 
@@ -146,9 +172,18 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
                 item.add_marker(pytest.mark.skip(reason=f"needs {missing[0]}"))
         elif missing or is_display_only(item):
             dropped.add(item)
-        elif seed != "all":
+        else:
             drawn.append(item)
-    dropped |= find_unsampled(drawn, seed)
+    if seed != "all":
+        dropped |= find_unsampled(drawn, seed)
+    mode = config.getoption("nightly")
+    if mode != "all":
+        listed = read_nightly()
+        slow = (item for item in drawn if item.get_closest_marker("slow"))
+        nightly = {item for item in slow if item.nodeid in listed}
+        share = choose_share(config.getoption("commit"))
+        added = {item for item in nightly if mode != "none" and is_in_shard(item, share)}
+        dropped |= (set(items) if mode == "only-share" else nightly) - added
     dropped |= {item for item in items if not is_in_shard(item, config.getoption("shard"))}
     if dropped:
         config.hook.pytest_deselected(items=[item for item in items if item in dropped])
@@ -177,6 +212,11 @@ def find_unsampled(items: Sequence[pytest.Item], seed: str) -> set[pytest.Item]:
         kept = choose_cases(values, rng, *marker.args, **marker.kwargs)
         unsampled.update(case for index, case in enumerate(cases) if index not in kept)
     return unsampled
+
+
+def choose_share(commit: str) -> str:
+    """Return the shard "K/N" of the nightly tier for a commit's hash, also an abbreviated one."""
+    return f"{int(commit[:7], 16) % SHARES + 1}/{SHARES}"
 
 
 def is_in_shard(item: pytest.Item, shard: str) -> bool:

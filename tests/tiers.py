@@ -1,91 +1,67 @@
-"""Choose the tiers by measurement, and write ``tests/costly.txt`` and ``tests/nightly.txt``.
+"""The lists of the tiers, and the choice of the slow tests that every CI run has.
 
-Usage: python -m tests.tiers [PYTEST ARGUMENTS], or ``make tiers``. The candidates for the fast tier
-are the tests that no marker makes slow. They run twice, for their times and for the lines of the
-source that they run. The fast tier gets the tests that are cheap anyway, and then, as in the greedy
-algorithm for weighted set cover, the case with the most new lines per second, until it has all
-lines. The slow tier keeps its brief cases and those in ``tests/promises.txt``; others are nightly.
+Usage: python -m tests.tiers FOLDER, or ``make tiers``, after ``make measure`` has filled the
+folder. CI has the fast tier, the promises and the brief cases. As in the greedy algorithm for
+weighted set cover, it then gets the case that enters the most new functions per second, until it
+covers every package. The other cases are written to ``tests/nightly.txt``.
 """
 
 from __future__ import annotations
 
-import heapq
-import json
-import os
 import re
-import subprocess
 import sys
-import tempfile
-import time
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
+from functools import reduce
+from operator import or_
 from pathlib import Path
 
-import pytest
+from tests.measurement import COLLECTION, ROOT, Measurements, load
 
-ROOT = Path(__file__).parents[1]
 COSTLY = ROOT / "tests/costly.txt"
 NIGHTLY = ROOT / "tests/nightly.txt"
 PROMISES = ROOT / "tests/promises.txt"
-HEADER = """\
-# Written by make tiers. These tests are {}, except for the cases that are indented below them.
-"""
-ALWAYS_FAST = "tests/backends/test_smoke.py"
-"""Its lines run in other processes, which are not traced."""
-CHEAP = 0.1
-"""A test is always fast if its cases together take less [s]."""
+HEADERS = {
+    COSTLY: "# Written by make fast-tier. These tests are slow, except for the cases below them.\n",
+    NIGHTLY: "# Written by make tiers. These tests are nightly, or only the cases below them.\n",
+}
 BRIEF = 0.3
 """A slow case runs in every CI run if it takes less [s]."""
+COVERAGE = 0.95
+"""The share that CI enters in each package, of the functions that all tests enter."""
+NOT_IN_CI = frozenset({"large", "manual"})
+"""The markers of the tests that only the nightly run has."""
 
-_QUANTITY = os.environ.get("TIERS_QUANTITY")  # read once, since tests replace the environment
-_measured: dict[str, object] = {}
+
+def name_test(case: str) -> str:
+    """Return the id of a case without its parameters."""
+    return case.partition("[")[0]
 
 
-def read_costly(text: str) -> dict[str, set[str]]:
-    """Return the tests of a list by their ids, each with the ids of the cases that stay."""
-    costly: dict[str, set[str]] = {}
-    for line in text.splitlines()[1:]:
+def read_list(path: Path) -> dict[str, set[str]]:
+    """Return the tests of a list, each with the ids of the cases below it."""
+    tests: dict[str, set[str]] = {}
+    for line in path.read_text("utf-8").splitlines()[1:]:
         if line.startswith("  ["):
-            costly[next(reversed(costly))].add(line[3:-1])
+            test = next(reversed(tests))
+            tests[test].add(test + line.strip())
         else:
-            costly[line] = set()
-    return costly
+            tests[line] = set()
+    return tests
 
 
-def format_costly(costly: dict[str, set[str]], tier: str = "slow") -> str:
-    """Return the text that :func:`read_costly` reads."""
-    lines = []
-    for test, cases in sorted(costly.items()):
-        lines += [f"{test}\n", *(f"  [{case}]\n" for case in sorted(cases))]
-    return HEADER.format(tier) + "".join(lines)
+def format_list(path: Path, tests: dict[str, set[str]]) -> str:
+    """Return the text that :func:`read_list` reads."""
+    lines = [HEADERS[path]]
+    for test, cases in sorted(tests.items()):
+        lines.append(f"{test}\n")
+        lines += [f"  {case.removeprefix(test)}\n" for case in sorted(cases - {test})]
+    return "".join(lines)
 
 
-def choose_costly(seconds: dict[str, float], lines: dict[str, set]) -> dict[str, set[str]]:
-    """Return the costly tests and their fast cases, from each case's time and lines."""
-    cases = defaultdict(list)
-    for case in seconds:
-        cases[case.partition("[")[0]].append(case)
-    fast = set()
-    for of_test in cases.values():
-        if sum(map(seconds.get, of_test)) < CHEAP:
-            fast.update(of_test)
-    covered = set().union(*(lines[case] for case in fast))
-
-    def price(case: str) -> float:
-        return seconds[case] / len(lines[case])
-
-    # Prices only rise, so a case is the cheapest if its price is still the one in the heap.
-    heap = sorted((price(case), case) for case in seconds.keys() - fast if lines[case])
-    lines = dict(lines)
-    while heap:
-        known, case = heapq.heappop(heap)
-        lines[case] = lines[case] - covered
-        if lines[case] and price(case) > known:
-            heapq.heappush(heap, (price(case), case))
-        elif lines[case]:
-            fast.add(case)
-            covered |= lines[case]
-    return _list_others(seconds, fast)
+def read_nightly() -> set[str]:
+    """Return the ids of the nightly cases. A new test, or a new case of one, is not among them."""
+    return {case for test, cases in read_list(NIGHTLY).items() for case in cases or [test]}
 
 
 def read_promises() -> list[str]:
@@ -95,101 +71,122 @@ def read_promises() -> list[str]:
 
 
 def is_promised(case: str, patterns: Iterable[str]) -> bool:
-    """Return whether a case's id begins with one of some patterns, in which * is any text."""
-    return any(re.match(re.escape(one).replace(r"\*", ".*"), case) for one in patterns)
+    """Return whether a case's id begins with one of the patterns, in which * is any text."""
+    return any(re.match(re.escape(pattern).replace(r"\*", ".*"), case) for pattern in patterns)
 
 
-def choose_nightly(seconds: dict[str, float], promises: list[str]) -> dict[str, set[str]]:
-    """Return the nightly tests and their cases that stay, from the time of each slow case."""
-    staying = {case for case in seconds if seconds[case] < BRIEF or is_promised(case, promises)}
-    return _list_others(seconds, staying)
+def is_defined(test: str) -> bool:
+    """Return whether a test still exists; for a doctest, whether its module does."""
+    file, _, name = test.partition("::")
+    if not (ROOT / file).exists():
+        return False
+    return not file.startswith("tests/") or f"def {name}(" in (ROOT / file).read_text("utf-8")
 
 
-def _list_others(cases: Iterable[str], staying: set[str]) -> dict[str, set[str]]:
-    """Return the tests with a case that does not stay, each with the cases that do."""
-    others = {case.partition("[")[0]: set() for case in cases if case not in staying}
-    for case in staying:
-        test, _, name = case.partition("[")
-        others.get(test, set()).add(name[:-1])
-    return others
+class Selection:
+    """Some measured cases, with the time that they take and the functions that they enter."""
+
+    def __init__(self, measured: Measurements, cases: Iterable[str] = ()) -> None:
+        self._measured = measured
+        self.cases: set[str] = set()
+        self._fixtures: set[str] = set()
+        self.seconds = 0.0
+        self.functions = measured.fixtures[COLLECTION].functions
+        for case in cases:
+            self.add(case)
+
+    def cost(self, case: str) -> float:
+        """Return the time that a case would add, on one of two cores [s]."""
+        measurement = self._measured.cases[case]
+        unpaid = [name for name in measurement.fixtures if name not in self._fixtures]
+        seconds = measurement.seconds + sum(
+            self._measured.fixtures[name].seconds for name in unpaid
+        )
+        return 2 * seconds if "timed" in measurement.markers else seconds  # it runs alone
+
+    def list_functions(self, case: str) -> int:
+        """Return the functions that a case and its shared fixtures enter, as bits."""
+        measurement = self._measured.cases[case]
+        shared = (self._measured.fixtures[name].functions for name in measurement.fixtures)
+        return reduce(or_, shared, measurement.functions)
+
+    def add(self, case: str) -> None:
+        self.seconds += self.cost(case)
+        self.functions |= self.list_functions(case)
+        self._fixtures.update(self._measured.cases[case].fixtures)
+        self.cases.add(case)
+
+    def add_brief(self, cases: Iterable[str]) -> None:
+        for case in cases:
+            if case not in self.cases and self.cost(case) < BRIEF:
+                self.add(case)
 
 
-def measure(quantity: str, arguments: list[str]) -> dict:
-    """Run some tests with this module as a plugin; return each case's "seconds" or "lines"."""
-    command = [sys.executable, "-m", "pytest", "-q", "-p", "tests.tiers", "--sample=0"]
-    command += arguments
-    with tempfile.TemporaryDirectory() as folder:
-        variables = {"TIERS_QUANTITY": quantity, "TIERS_FOLDER": folder}
-        # Tracing disturbs the tests that count calls or memory, so only the timed run must pass.
-        subprocess.run(command, cwd=ROOT, env=os.environ | variables, check=quantity == "seconds")
-        parts = [json.loads(path.read_text("utf-8")) for path in Path(folder).iterdir()]
-    return {case: value for part in parts for case, value in part.items()}
+def group_by_package(names: list[str], functions: int) -> dict[str, int]:
+    """Return the given functions of each package, without those of its subpackages, as bits."""
+    packages: dict[str, int] = defaultdict(int)
+    for position, name in enumerate(names):
+        if functions >> position & 1:
+            packages[name.rpartition("/")[0]] |= 1 << position
+    return packages
 
 
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_call(item: pytest.Item) -> Iterator[None]:
-    """Time a case, without its fixtures, which other tests may share."""
-    start = time.perf_counter()
-    try:
-        return (yield)
-    finally:
-        if _QUANTITY == "seconds":
-            _measured[item.nodeid] = time.perf_counter() - start
+def measure_share(entered: int, functions: int) -> float:
+    return (entered & functions).bit_count() / functions.bit_count()
 
 
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
-    """Name the case whose lines are being traced."""
-    if _QUANTITY == "lines":
-        item.session.coverage.switch_context(item.nodeid)
-        _measured[item.nodeid] = {}
-    return (yield)
+def choose_ci(measured: Measurements, promises: list[str]) -> Selection:
+    """Return the cases of every CI run."""
+    cases = sorted(
+        case for case, row in measured.cases.items() if NOT_IN_CI.isdisjoint(row.markers)
+    )
+    packages = group_by_package(measured.functions, Selection(measured, cases).functions).values()
+    ci = Selection(measured)
+    for case in cases:
+        if "slow" not in measured.cases[case].markers or is_promised(case, promises):
+            ci.add(case)
+    ci.add_brief(cases)
+    gains = {case: ci.list_functions(case) for case in cases}
+    while short := [bits for bits in packages if measure_share(ci.functions, bits) < COVERAGE]:
+        wanted = reduce(or_, short) & ~ci.functions
+        gains = {case: gain for case, bits in gains.items() if (gain := bits & wanted)}
+        ci.add(min(gains, key=lambda case: ci.cost(case) / gains[case].bit_count()))
+    ci.add_brief(cases)  # those whose shared fixtures the run now has
+    return ci
 
 
-@pytest.hookimpl(wrapper=True)
-def pytest_runtestloop(session: pytest.Session) -> Iterator[None]:
-    """Trace the tests if lines are measured, and store this process's measurements."""
-    import coverage
-
-    session.coverage = coverage.Coverage(data_file=None, concurrency=["greenlet", "thread"])
-    session.coverage.set_option("run:branch", False)
-    session.coverage.set_option("run:core", "ctrace")  # the others have no contexts
-    session.coverage.set_option("run:disable_warnings", ["no-data-collected"])
-    if _QUANTITY == "lines":
-        session.coverage.start()
-    try:
-        return (yield)
-    finally:
-        session.coverage.stop()
-        data = session.coverage.get_data()
-        for path in data.measured_files():
-            for line, cases in data.contexts_by_lineno(path).items():
-                for case in cases:
-                    _measured.setdefault(case, {}).setdefault(path, []).append(line)
-        file = Path(os.environ["TIERS_FOLDER"], f"{os.getpid()}.json")
-        file.write_text(json.dumps(_measured), "utf-8")
+def list_nightly(measured: Iterable[str], ci: set[str], before: set[str]) -> dict[str, set[str]]:
+    """Return the nightly cases by test; a test that is not measured stays in its tier."""
+    remeasured = set(map(name_test, measured))
+    kept = {case for case in before if name_test(case) not in remeasured}
+    tests = defaultdict(set)
+    for case in kept | (set(measured) - ci):
+        tests[name_test(case)].add(case)
+    return tests
 
 
-def main(arguments: list[str]) -> None:
-    """Measure the tests, and write the lists."""
-    candidates = ["--with-costly", "-m", "not slow and not large", *arguments]
-    seconds = measure("seconds", candidates)
-    traced = measure("lines", candidates)
-    numbers: dict[tuple[str, int], int] = {}  # sets of shared integers take little memory
-    # A worker that tracing has crashed reports nothing, so its cases stay fast.
-    seconds = {case: seconds[case] for case in seconds.keys() & traced if ALWAYS_FAST not in case}
-    lines = {case: set() for case in seconds}
-    for case, of_case in lines.items():
-        for path, in_file in traced[case].items():
-            of_case.update(numbers.setdefault((path, line), len(numbers)) for line in in_file)
-    costly = choose_costly(seconds, lines)
-    COSTLY.write_text(format_costly(costly), "utf-8")
-    print(f"{len(costly)} tests are costly; the fast tier runs all {len(numbers)} lines")
-    slow = ["--with-nightly", "-m", "slow and not timed and not nightly and not large", *arguments]
-    nightly = choose_nightly(measure("seconds", slow), read_promises())
-    NIGHTLY.write_text(format_costly(nightly, "nightly"), "utf-8")
-    print(f"{len(nightly)} slow tests are nightly")
+def main(folder: Path) -> None:
+    """Write the list of nightly cases, and print what CI covers."""
+    measured = load(folder)
+    if not measured.cases:
+        sys.exit(f"{folder} has no measurement; run make measure")
+    before = read_nightly()
+    tests = set(filter(is_defined, {*map(name_test, [*measured.cases, *before])}))
+    for case in [case for case in measured.cases if name_test(case) not in tests]:
+        del measured.cases[case]
+    ci = choose_ci(measured, read_promises())
+    nightly = list_nightly(measured.cases, ci.cases, before)
+    existing = {test: cases for test, cases in nightly.items() if test in tests}
+    NIGHTLY.write_text(format_list(NIGHTLY, existing), "utf-8")
+
+    everything = Selection(measured, measured.cases)
+    packages = group_by_package(measured.functions, everything.functions)
+    for package, functions in [*sorted(packages.items()), ("all", everything.functions)]:
+        share = measure_share(ci.functions, functions)
+        print(f"{package:45} {share:6.1%} of {functions.bit_count()} functions")
+    print(f"CI has {len(ci.cases)} of {len(everything.cases)} measured cases,", end=" ")
+    print(f"which take {ci.seconds:.0f} of {everything.seconds:.0f} s")
 
 
 if __name__ == "__main__":
-    main(sys.argv[1:])
+    main(Path(sys.argv[1]))

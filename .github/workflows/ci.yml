@@ -25,10 +25,10 @@ jobs:
           - { name: lint, make: resolve lint oldest }
           - { name: newest, make: newest NIGHTLY=1 }
           - { name: manual, make: .venv/.ci test-manual }
-          - { name: cuda, make: test-cuda }
+          - { name: cuda, make: test-cuda SHARE=1 }
           - { name: fast, make: etcd test }
-          - { name: slow, make: etcd test-slow ONLY="not manual and not processes" }
-          - { name: processes, make: etcd test-slow ONLY="not manual and processes" }
+          - { name: slow, make: etcd test-slow SHARE=1 ONLY="not manual and not processes" }
+          - { name: processes, make: etcd test-slow SHARE=1 ONLY="not manual and processes" }
     steps:
       - uses: actions/checkout@v4
       - uses: ./.github/make

@@ -1,5 +1,5 @@
 # Every case of every test, and the other supported versions with the fixed sample.
-# All jobs include the tests marked nightly.
+# All jobs include the nightly tier.
 name: Nightly
 
 on:

@@ -126,7 +126,7 @@ def test_a_rank_that_has_returned_still_averages_its_shard(cluster, way):
     np.testing.assert_array_equal(found[1:], [np.arange(7.0) + 1.5] * 3)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_torch_in_workers")
 def test_on_elastic_workers():
     found = dectool.run(average_unevenly, n=2, backend="elastic").values

@@ -74,7 +74,7 @@ def after_own_events(events, z, each):
     return np.array(found)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["AD-PSGD", "Swarm"])
 def test_means_are_those_of_the_exact_recursion(name):
@@ -98,7 +98,7 @@ def test_means_are_those_of_the_exact_recursion(name):
         assert error < 0.1
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", [ADPSGD(0.3), SwarmSGD(0.3, 3), SwarmSGD(0.3, 2, True)])
 def test_pairs_keep_the_sum_of_the_models(algorithm):
     """Without gradients the mean is kept to rounding, and everybody tends to it."""
@@ -128,7 +128,7 @@ def test_pairs_keep_the_sum_of_the_models(algorithm):
     np.testing.assert_allclose(found[:, 0], 17.5, atol=1e-4)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", [ADPSGD(0.1), SwarmSGD(0.05), BlockingSwarmSGD(0.05)])
 def test_no_deadlock_on_odd_cycles_and_complete_graphs(algorithm):
     """Ranks that all ask for each other, at once, with late answers."""
@@ -188,7 +188,7 @@ def test_admm_is_the_serial_recursion_of_its_edges():
     np.testing.assert_allclose(h.state["multipliers"].sum(), sum(multipliers.values()), atol=1e-12)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize("graph", [RING, topology.star(8)], ids=["ring", "star"])
 def test_admm_reaches_the_optimum(graph):
     h = solve(AsynchronousADMM(0.2), graph, 500, record_every=500)

@@ -96,7 +96,7 @@ CASES = {
 }
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("name", CASES)
 def test_means_and_mean_squares_are_those_of_the_exact_operators(name):
@@ -130,7 +130,7 @@ def test_published_rates():
     assert np.linalg.eigvalsh(Q @ mean @ Q).max() == pytest.approx(0.995219836698, abs=1e-11)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_the_bound_of_the_averaging_time():
     """No slower than lambda_2 of the mean matrix allows, on average over seeds."""
     ring, steps = topology.ring(16), 3
@@ -141,7 +141,7 @@ def test_the_bound_of_the_averaging_time():
     assert ratio.mean() < np.exp(16 * steps * (lambda_2 - 1))
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_broadcasts_agree_on_a_random_value_whose_mean_is_the_average():
     graph, x = topology.ring(6), np.arange(6.0)
     X = samples(BroadcastGossip(), graph, x, 10, runs=80)

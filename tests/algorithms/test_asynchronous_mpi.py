@@ -32,7 +32,6 @@ def averaged(comm, algorithm, values, steps, window):
     return state.x, win.value, win.weight
 
 
-@pytest.mark.nightly
 @pytest.mark.timed
 def test_push_sum_of_sleeping_ranks(cluster):
     """The true average, and no mass is lost, with one of four ranks ten times slower."""
@@ -49,7 +48,7 @@ def test_push_sum_of_sleeping_ranks(cluster):
     assert sum(w for _, _, w in found) == pytest.approx(N, abs=1e-12)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", [algorithms.ADPSGD(0.1), algorithms.SwarmSGD(0.1)])
 def test_pairs_keep_the_sum(algorithm, cluster):
     """Atomic averages under the mutexes: what is added here is taken there."""
@@ -78,7 +77,6 @@ def solve(algorithm, cluster, steps, graph, problem=None):
     )
 
 
-@pytest.mark.nightly
 @pytest.mark.timed
 def test_limits_do_not_depend_on_delays(cluster):
     """Those of DGD where values that no longer change are all that counts; or the optimum."""

@@ -42,7 +42,7 @@ def worst(monkeypatch):
     return found
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_slow_ranks_and_random_delays(worst):
     """The true average to 1e-10, with a tenth of the ranks ten times slower; no mass lost."""
     h = dectool.solve(
@@ -95,7 +95,7 @@ def test_the_golden_value_of_push_sum():
     assert h.state["w"][0, 0] == pytest.approx(0.827565817558, abs=1e-12)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_weights_do_not_underflow_while_an_in_neighbor_is_slow():
     """Rank 1 takes 5,000 steps for one of rank 0: halved in each, its weight would be 0."""
     h = dectool.solve(
@@ -136,7 +136,7 @@ def test_ranks_in_step_make_it_gradient_push(graph):
     np.testing.assert_allclose(found.x, expected, rtol=1e-12)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_gradient_push_with_decreasing_steps_tends_to_the_optimum():
     """Ranks that step equally often on average, with late messages, on a directed graph."""
     states = run_until(
@@ -151,7 +151,7 @@ def test_gradient_push_with_decreasing_steps_tends_to_the_optimum():
     assert np.mean([s.x for each in states for s in each[-500:]]) == pytest.approx(1.4, abs=0.02)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_small_weights_do_not_make_gradient_push_jump():
     """Ranks that are done swallow the others' weight; the last ones still stay where f is."""
     h = dectool.solve(

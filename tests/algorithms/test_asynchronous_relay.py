@@ -46,7 +46,7 @@ def test_relaying_in_step_is_one_step_later_than_waiting():
         np.testing.assert_allclose(X[k + 1, :, 0], expected, atol=1e-13)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_relayed_descent_reaches_the_optimum_whatever_the_delays():
     h = solve(
         AsynchronousRelaySGD(0.08),

@@ -18,7 +18,7 @@ LASSO = Composite(
 )
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.sample
 @pytest.mark.parametrize("kind", PROXIMAL)
 @pytest.mark.parametrize("backend", BACKENDS)
@@ -38,7 +38,7 @@ def test_the_end_is_the_optimum_of_the_sum(kind, backend, problem):
     np.testing.assert_array_equal(h.x[:, corner], np.tile(problem.optimum[corner], (8, 1)))
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", PROXIMAL)
 def test_real_data(kind):
     smooth = logistic()
@@ -93,7 +93,7 @@ def test_backends_agree(kind, batch_size):
     same_bits(*(dectool.solve(kind(lr=0.2), LASSO, backend=b, **options) for b in BACKENDS))
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_those_that_are_left_have_the_term_too():
     h = dectool.solve(
         algorithms.PGEXTRA(lr=0.2), LASSO, topology=topology.complete(8), steps=600,

@@ -67,7 +67,7 @@ def test_generated_steps():
 
 
 @allows_old_idioms
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_many_generated_steps():
     check_generated(range(40, 1000))
 

@@ -93,7 +93,7 @@ def test_digraphs_that_change_lead_to_the_optimum(name):
     np.testing.assert_allclose(history.x, np.tile(problem.optimum, (5, 1)), atol=1e-9)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_leader_and_followers():
     # Followers pull from rank 0 along a path, and push what they track back to it.
     down = topology.from_matrix(

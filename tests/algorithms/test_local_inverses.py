@@ -233,7 +233,7 @@ def test_single_precision_stays(name):
 # -- beyond quadratics -----------------------------------------------------------------------------
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["DecentralizedADMM", "SSDA", "MSDA"])
 def test_logistic_regression_to_its_optimum(name):
     problem = logistic()

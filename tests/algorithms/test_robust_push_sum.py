@@ -47,7 +47,7 @@ def test_without_losses_it_is_push_sum(backend: str) -> None:
     np.testing.assert_allclose(robust.state["w"], plain.state["w"], atol=1e-13)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(4))
 def test_a_fifth_of_the_messages_lost_and_yet_the_average(seed: int) -> None:
@@ -68,7 +68,7 @@ def test_a_fifth_of_the_messages_lost_and_yet_the_average(seed: int) -> None:
     assert np.abs(plain.x - X.mean(axis=0)).max() > 1e-3
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @settings(max_examples=examples(40))
 @given(
     n=st.integers(2, 8),

@@ -30,7 +30,7 @@ def test_rounds_are_powers_of_the_matrix(name, single):
     assert history.last["messages"] == 3 * 25 * 12
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["stacked", "sim"])
 def test_rounds_that_grow_lead_near_dgd_to_the_optimum(backend):
     problem = quadratic()

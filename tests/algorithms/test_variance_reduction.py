@@ -97,7 +97,7 @@ def test_proxskip_that_always_communicates_is_exact_diffusion():
     np.testing.assert_allclose(solve(algorithms.ProxSkip(LR, p=1.0)).x, expected, atol=1e-14)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_proxskip_keeps_its_rate_with_fewer_rounds():
     """The theorem of Mishchenko et al.: with the suggested p, the rate is that of descent."""
     problem, graph = problems.Quadratic.random(N, D, kappa=200.0, seed=1), topology.complete(N)
@@ -111,7 +111,7 @@ def test_proxskip_keeps_its_rate_with_fewer_rounds():
     assert history.last["messages"] < 2 * method.p * steps * N * (N - 1)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS[:2], ids=lambda one: one.name)
 def test_variance_reduction_removes_the_error_of_sampling(method):
     options = {"steps": 1500, "batch_size": 1, "record_every": 1500}

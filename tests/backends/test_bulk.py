@@ -109,7 +109,7 @@ class Counter:
         self.total[start:stop] += data
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @settings(max_examples=20, deadline=None)
 @given(
     st.booleans(),

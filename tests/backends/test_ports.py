@@ -156,7 +156,7 @@ def test_a_script_on_mpi(tmp_path):
 
 
 @linux
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_a_script_that_keeps_the_process_group_of_pytorch(tmp_path, monkeypatch):
     monkeypatch.setitem(ENV, "DECTOOL_DEVICE", "gloo")  # as on GPUs
     text = "\n    import torch; torch.distributed.init_process_group('gloo')" + REPORT
@@ -166,7 +166,7 @@ def test_a_script_that_keeps_the_process_group_of_pytorch(tmp_path, monkeypatch)
 
 
 @linux
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_the_torch_transport():
     def program(comm):
         import torch
@@ -191,7 +191,7 @@ def test_tasks_of_srun(srun, monkeypatch):  # noqa: F811
 
 
 @linux
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_ranks_from_variables(tmp_path):
     if not uses_wheel():
         pytest.skip("these variables need MPICH")
@@ -248,7 +248,7 @@ def test_an_elastic_store_takes_all_interfaces_only_on_request(debian, monkeypat
 
 
 @linux
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_an_elastic_run_that_others_can_join(tmp_path, monkeypatch):
     def program(comm, site):
         return report(comm), list_listeners(site)

@@ -26,7 +26,6 @@ def wait_for(path):
         time.sleep(0.01)
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("method", ["fork", "spawn"])
 def test_output_warnings_and_errors_reach_the_caller(capsys, monkeypatch, method):
     def fail():
@@ -62,7 +61,6 @@ def test_a_worker_flushes_the_files_that_a_job_left_open(tmp_path):
     assert (tmp_path / "log").read_text() == "last line"
 
 
-@pytest.mark.nightly
 def test_a_death_is_noticed_although_a_daemon_has_the_connection(tmp_path):
     def die():
         if os.fork() == 0:
@@ -79,13 +77,11 @@ def test_a_death_is_noticed_although_a_daemon_has_the_connection(tmp_path):
         (tmp_path / "noticed").touch()
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize(("is_single_use", "processes"), [(False, 2), (True, 5)])
 def test_workers_are_reused_unless_jobs_spoil_them(is_single_use, processes):
     assert len({*run([os.getpid] * 5, 2, is_single_use=is_single_use).values()}) == processes
 
 
-@pytest.mark.nightly
 def test_the_latest_job_is_postponed_when_memory_runs_short(tmp_path, monkeypatch, caplog):
     def first():
         wait_for(tmp_path / "freed")

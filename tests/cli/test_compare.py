@@ -51,7 +51,6 @@ def list_results(project):
 
 
 @pytest.mark.slow
-@pytest.mark.nightly
 def test_one_command_states_its_choices_and_a_verdict(project):
     output = call(*COMPARE, "--network", "100Mbps")
     for part in (
@@ -73,14 +72,12 @@ def test_one_command_states_its_choices_and_a_verdict(project):
 
 
 @pytest.mark.slow
-@pytest.mark.nightly
 def test_a_script_that_leaves_the_gpu_unused_is_timed_on_the_cpu(project):
     output = call(*COMPARE, "--network", "100Gbps,latency=0", "--seeds", "1", "--", "--device=cpu")
     assert "measured on one CPU core" in output
 
 
 @pytest.mark.slow
-@pytest.mark.nightly
 def test_ctrl_c_prints_what_is_known_and_how_to_go_on(project):
     command = [*COMPARE, "--network", "100Mbps", "--seeds", "50"]
     with subprocess.Popen(

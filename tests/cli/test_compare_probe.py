@@ -75,7 +75,6 @@ def test_a_study_ends_after_one_stored_probe_if_ddp_hardly_waits(project):
     assert list_results(project) == stored
 
 
-@pytest.mark.nightly
 def test_a_named_study_states_its_cost_and_keeps_nothing_of_the_probe(project):
     arguments = f"--epochs 2 --checkpoint {project / 'model.pt'}"
     output = compare(f"-n 2 --compute constant:1s --strategy ddp -- {arguments}")
@@ -85,7 +84,6 @@ def test_a_named_study_states_its_cost_and_keeps_nothing_of_the_probe(project):
     assert '"probe' not in (project / "dectool-study/comparison.json").read_text()
 
 
-@pytest.mark.nightly
 def test_a_slow_first_step_is_reported_but_ends_no_study(monkeypatch):
     monkeypatch.setattr(_script_probe, "QUICK", _script_probe.QUICK._replace(seconds=0.0))
     result = CliRunner().invoke(app, f"{COMPARE} -n 2 --compute constant:1s --json")
@@ -93,25 +91,21 @@ def test_a_slow_first_step_is_reported_but_ends_no_study(monkeypatch):
     assert "a run like its first 3 steps" in json.loads(result.stdout)["verdict"]
 
 
-@pytest.mark.nightly
 def test_a_loss_that_rises_at_first_does_not_hide_the_cost():
     assert "of 12 steps" in compare("-n 2 --strategy ddp -- --lr 1000")
 
 
-@pytest.mark.nightly
 def test_the_cost_follows_the_sweep_and_the_given_steps():
     output = compare("-n 2 --strategy localsgd:{h} --sweep h=2,4 --steps 30 -- --last {steps}")
     assert "in about 2 runs of 30 steps" in output
     assert "lower --steps 30" in output
 
 
-@pytest.mark.nightly
 def test_a_given_number_of_ranks_is_kept():
     result = CliRunner().invoke(app, f"{COMPARE} -n 3")
     assert "pass -n 2" in " ".join(result.output.split())
 
 
-@pytest.mark.nightly
 def test_a_momentum_teacher_leaves_the_strategies_that_average_gradients():
     output = compare("-n 2 --compute constant:1ms -- --teacher common")
     assert "local SGD is unsafe" in output
@@ -119,7 +113,6 @@ def test_a_momentum_teacher_leaves_the_strategies_that_average_gradients():
     assert "awc" not in output
 
 
-@pytest.mark.nightly
 def test_a_script_that_is_also_unsafe_with_allreduce_is_refused():
     result = CliRunner().invoke(app, f"{COMPARE} -n 2 --compute constant:1ms -- --teacher own")
     assert result.exit_code == 2

@@ -90,7 +90,7 @@ def test_a_package_whose_import_fails():
     assert doctor.fault(doctor.Package("numpy", "numpy", None, "arrays")) is None
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.processes
 def test_mpi_is_tried_where_it_is_installed(cli, quick, monkeypatch):
     pytest.importorskip("mpi4py")

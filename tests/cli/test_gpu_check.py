@@ -10,7 +10,7 @@ def test_without_pytorch(refused, monkeypatch):
     assert "pip install torch" in refused("doctor --gpu")
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_without_a_gpu(refused, monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     assert "cannot check a GPU: PyTorch" in refused("doctor --gpu")

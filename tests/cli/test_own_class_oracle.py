@@ -21,11 +21,6 @@ def train(case, backend, *arguments):
     assert output.count("runs as AsOptimizer") == 1
 
 
-def nightly(*values):
-    return pytest.param(*values, marks=pytest.mark.nightly)
-
-
-@pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(8))
 def test_in_the_simulator(tmp_path, seed):
     case = Case(tmp_path, seed, 4)
@@ -33,7 +28,6 @@ def test_in_the_simulator(tmp_path, seed):
     case.check()
 
 
-@pytest.mark.nightly
 @pytest.mark.processes
 @pytest.mark.parametrize(("seed", "backend"), [(8, "mpi"), (11, "mpi"), (9, "elastic")])
 def test_on_processes(tmp_path, seed, backend):
@@ -46,11 +40,11 @@ def test_on_processes(tmp_path, seed, backend):
     ("seed", "saver", "backend"),
     [
         (15, "all", "sim"),
-        nightly(12, "all", "sim"),
-        nightly(13, "all", "sim"),
-        nightly(14, "first", "sim"),
-        nightly(17, "first", "sim"),
-        pytest.param(19, "all", "mpi", marks=[pytest.mark.nightly, pytest.mark.processes]),
+        (12, "all", "sim"),
+        (13, "all", "sim"),
+        (14, "first", "sim"),
+        (17, "first", "sim"),
+        pytest.param(19, "all", "mpi", marks=pytest.mark.processes),
     ],
 )
 def test_after_a_resume_from_the_checkpoint_of_the_script(tmp_path, seed, saver, backend):

@@ -312,7 +312,7 @@ def test_run_script_advises_once_at_the_callers_line(capfd):
     assert "weight of 1: -2.0" in capfd.readouterr().out
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_the_callers_filters_apply_to_the_advice(capfd):
     with warnings.catch_warnings(action="error"):
         with pytest.raises(AdviceWarning, match=ADVICE):
@@ -327,11 +327,11 @@ def test_the_callers_filters_apply_to_the_advice(capfd):
     ("options", "weight"),
     [
         pytest.param(["--strategy", "method.py:Shrink:every=4"], -4.0, marks=pytest.mark.slow),
-        pytest.param(["--strategy", "method.py:tuned@ring"], -2.0, marks=pytest.mark.nightly),
+        pytest.param(["--strategy", "method.py:tuned@ring"], -2.0, marks=pytest.mark.slow),
         pytest.param(
             ["--strategy", f"pernode:{DESCENT}", "--ranks-per-node", 1],
             -2.0,
-            marks=pytest.mark.nightly,
+            marks=pytest.mark.slow,
         ),
     ],
     ids=["strategy", "object", "pernode"],
@@ -340,7 +340,7 @@ def test_run_trains_a_script(options, weight):
     assert f"weight of 1: {weight}" in call(*DECTOOL, "train.py", "-n", 2, *options)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("backend", ["mpi", "elastic"])
 def test_ranks_get_the_code_and_never_read_the_file(backend):
@@ -356,14 +356,14 @@ def test_ranks_get_the_code_and_never_read_the_file(backend):
     assert Path("imports").read_text() == "x"
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_the_check_notes_what_the_algorithm_overrides():
     output = call(*DECTOOL, "train.py", "-n", 2, "--strategy", DESCENT, "--check")
     assert output.count(ADVICE) == 1
     assert "The script is safe." in output
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_the_check_fails_a_script_whose_edit_is_lost():
     decay = "    optimizer.step()\n    net.weight.data.mul_(0.9)\n"
     Path("train.py").write_text(SCRIPT.replace("    optimizer.step()\n", decay))
@@ -389,7 +389,7 @@ for step in range(12):
 """
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_study_of_a_script_follows_edits_and_advises_a_command_that_works():
     Path("train.py").write_text(STUDIED)

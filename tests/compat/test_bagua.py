@@ -189,7 +189,7 @@ def test_inventory_in_the_simulator(n):
     assert len(run(INVENTORY, n)) == n
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [1, 2, 4])
 def test_inventory_on_processes(cluster, n):
     assert len(cluster.run(as_script, n=n, args=(INVENTORY, {})).values) == n
@@ -217,7 +217,7 @@ def norms():
     return found
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:all 2 ranks got the same")
 def test_norms_are_those_that_bagua_asserts_on_gpus():
     assert run(norms, 1) == [pytest.approx([2.4819390773773193], rel=1e-6)]

@@ -19,7 +19,7 @@ finally:
 """
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.processes
 def test_cells_share_one_job(tmp_path, monkeypatch):
     pytest.importorskip("ipyparallel")

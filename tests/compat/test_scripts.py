@@ -36,7 +36,7 @@ def test_unknown_libraries_are_refused():
         compat.install("horovod")
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.processes
 def test_install_provides_the_old_names_under_plain_python(tmp_path):
     script = """
@@ -59,7 +59,7 @@ def test_install_provides_the_old_names_under_plain_python(tmp_path):
     assert "sizes 1 1" in call(sys.executable, written(tmp_path, script))
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.processes
 def test_consensus_and_push_sum_on_processes():
     options = ("-n", 3, "--compat", "bluefog", "--backend", "mpi")

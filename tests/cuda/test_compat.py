@@ -17,7 +17,7 @@ from tests.cuda.compat_cases import BAGUA, BLUEFOG, bagua, bf
 from tests.cuda.conftest import RANKS
 from tests.integrations.launch import DECTOOL, ENV
 
-pytestmark = [pytest.mark.cuda_build, pytest.mark.nightly]
+pytestmark = [pytest.mark.cuda_build, pytest.mark.slow]
 
 LAYERS = {"bluefog": BLUEFOG, "bagua": BAGUA}
 
@@ -62,13 +62,12 @@ def run(gpus, layer, **how):
     gpus.run(checked, args=(compat_cases.compare, LAYERS[layer]), timeout=120, **how)
 
 
-@pytest.mark.parametrize("n", [2, pytest.param(4, marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("n", [2, 4])
 @pytest.mark.parametrize("layer", LAYERS)
 def test_a_program_on_two_nodes(gpus, layer, n):
     run(gpus, layer, n=n, ranks_per_node=n // 2)
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("n", [2, 4])
 @pytest.mark.parametrize("layer", LAYERS)
 def test_a_program_with_cupy(cupy_gpus, layer, n):

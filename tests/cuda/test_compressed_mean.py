@@ -19,7 +19,7 @@ from tests.cuda.checks import checked, natively
 from tests.integrations.hook_checks import CHECKS, run_check
 from tests.optim.test_momentum_overlap import EDITS, STRATEGIES, train
 
-pytestmark = [pytest.mark.cuda_build, pytest.mark.nightly]
+pytestmark = [pytest.mark.cuda_build, pytest.mark.slow]
 
 NAMES = ["bf16", "minmax8", "minmax8:100", "sign", "qsgd:4", "topk:0.1"]
 
@@ -53,12 +53,7 @@ def means(comm, where, sizes):
         pytest.param([natively], (2, 301), id="nccl"),
         pytest.param([], (4,), id="messages"),
         # The blocks are on either side of the sizes at which kernels change their grids.
-        pytest.param(
-            [natively],
-            [3 * k + 1 for k in (1024, 4096, 16384, 65536)],
-            id="large",
-            marks=pytest.mark.nightly,
-        ),
+        pytest.param([natively], [3 * k + 1 for k in (1024, 4096, 16384, 65536)], id="large"),
     ],
 )
 def test_results_are_those_of_the_simulator(gpus, wrappers, sizes):
@@ -110,7 +105,6 @@ def train_in_groups(comm, where, cases, scale):
             [(name, True, torch.float32) for name in [*NAMES[:4], "qsgd:7,norm=max", NAMES[5]]],
             701,
             id="large",
-            marks=pytest.mark.nightly,
         ),
     ],
 )

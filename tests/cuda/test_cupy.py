@@ -27,7 +27,7 @@ from tests.cuda.checks import (
 )
 from tests.devices import hazards, programs
 
-pytestmark = [pytest.mark.cuda_build, pytest.mark.nightly]
+pytestmark = [pytest.mark.cuda_build, pytest.mark.slow]
 
 WAYS = {"nccl": {"nccl"}, "ipc": {"ipc"}, "mixed": {"nccl", "ipc", "staged"}}
 """The transports of two ranks, of the pairs that share a GPU, and of all four ranks."""

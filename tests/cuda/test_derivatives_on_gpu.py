@@ -10,7 +10,7 @@ import torch
 from tests.cuda.checks import checked
 from tests.derivatives import operations
 
-pytestmark = [pytest.mark.cuda_build, pytest.mark.nightly]
+pytestmark = [pytest.mark.cuda_build, pytest.mark.slow]
 
 HOW = {"topology": operations.GRAPH, "ranks_per_node": 2, "timeout": 120}
 

@@ -10,7 +10,7 @@ import pytest
 from dectool.cli import _gpu_check
 from tests.cuda.stub import ROOT
 
-pytestmark = [pytest.mark.cuda_build, pytest.mark.nightly]
+pytestmark = [pytest.mark.cuda_build, pytest.mark.slow]
 
 STARTUP = """
 import ctypes, gc, os, sys
@@ -64,7 +64,6 @@ def test_a_step_a_kernel_and_a_round_pass(doctor):
     assert works, checks
 
 
-@pytest.mark.nightly
 def test_all_checks_pass(doctor):
     works, checks = doctor()
     assert [(one["failure"], one["notes"]) for one in checks] == [(None, [])] * 14
@@ -79,7 +78,6 @@ def test_a_wrong_kernel_fails(doctor):
     assert not works
 
 
-@pytest.mark.nightly
 def test_checks_continue_after_a_sticky_error_and_a_crash(doctor):
     works, (sticky, crash, last) = doctor(STICKY_ERROR_AND_CRASH, ("sign", "minmax8", "qsgd:4"))
     assert "illegal memory access" in sticky["failure"]
@@ -88,7 +86,6 @@ def test_checks_continue_after_a_sticky_error_and_a_crash(doctor):
     assert not works
 
 
-@pytest.mark.nightly
 def test_the_benchmark_and_rounds_on_another_gpu_need_no_mpi(stub_env):
     code = """
 from benchmarks.gpu import operations as gpu

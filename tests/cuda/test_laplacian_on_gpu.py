@@ -8,7 +8,7 @@ from dectool import problems, topology
 from dectool.algorithms import Algorithm, State
 from tests.cuda.test_networks import run_on_one_gpu
 
-pytestmark = [pytest.mark.cuda_build, pytest.mark.nightly]
+pytestmark = [pytest.mark.cuda_build, pytest.mark.slow]
 
 
 class PrimalDual(Algorithm):

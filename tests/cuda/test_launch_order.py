@@ -17,7 +17,7 @@ from dectool import optim
 from tests.cuda.checks import checked, read_counters
 from tests.devices.programs import drawing, values
 
-pytestmark = [pytest.mark.cuda_build, pytest.mark.nightly]
+pytestmark = [pytest.mark.cuda_build, pytest.mark.slow]
 
 BUCKETS = optim.AllReduce(bucket_bytes=200)
 """Two layers in each bucket."""

@@ -14,7 +14,7 @@ from dectool.testing.strategies import builtin_cases
 from tests.integrations.launch import DECTOOL, ENV
 from tests.optim.test_checkpoint import ASYNCHRONOUS
 
-pytestmark = [pytest.mark.cuda_build, pytest.mark.nightly]
+pytestmark = [pytest.mark.cuda_build, pytest.mark.slow]
 
 SCRIPTS = Path(__file__).parent / "scripts"
 

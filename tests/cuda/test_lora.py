@@ -8,7 +8,7 @@ from tests.cuda.test_networks import run_on_one_gpu
 from tests.examples import lora
 
 # Each process takes seconds to import transformers.
-pytestmark = [pytest.mark.cuda_build, pytest.mark.nightly]
+pytestmark = [pytest.mark.cuda_build, pytest.mark.slow]
 
 
 @pytest.fixture(scope="module")

@@ -13,7 +13,7 @@ from dectool._user_code.hashing._digest import Digest
 from dectool.backends._jobs._changed_variables import Imports
 from dectool.errors import ArgumentTypeError
 
-pytestmark = [pytest.mark.cuda_build, pytest.mark.nightly]
+pytestmark = [pytest.mark.cuda_build, pytest.mark.slow]
 
 
 def check_hashes(comm, library):

@@ -18,7 +18,7 @@ from tests.cuda.checks import checked, read_counters
 from tests.problems import models
 from tests.problems.models import BATCH, INPUTS, LABELS
 
-pytestmark = [pytest.mark.cuda_build, pytest.mark.nightly]
+pytestmark = [pytest.mark.cuda_build, pytest.mark.slow]
 
 
 def run_on_one_gpu(gpus, program, *args):

@@ -9,7 +9,7 @@ from dectool import problems
 from tests.cuda.checks import checked
 from tests.problems import models
 
-pytestmark = [pytest.mark.cuda_build, pytest.mark.nightly]
+pytestmark = [pytest.mark.cuda_build, pytest.mark.slow]
 
 
 def run_on_one_gpu(gpus, program):

@@ -13,7 +13,7 @@ from tests.cuda import step_costs
 from tests.cuda.checks import checked
 from tests.devices import offloading, placement, solves
 
-pytestmark = [pytest.mark.cuda_build, pytest.mark.nightly]
+pytestmark = [pytest.mark.cuda_build, pytest.mark.slow]
 
 
 def run_on_one_gpu(gpus, program):
@@ -28,7 +28,6 @@ def test_the_kernels_compress_all_ranks_at_once(gpus):
     run_on_one_gpu(gpus, lambda: [*map(offloading.check_compressor, offloading.KERNELS)])
 
 
-@pytest.mark.nightly
 def test_generated_steps_equal_the_cpus_also_after_a_resume(gpus):
     run_on_one_gpu(gpus, lambda: offloading.check_generated(range(30)))
 

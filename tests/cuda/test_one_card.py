@@ -11,7 +11,7 @@ from tests.cuda.conftest import CUPY
 from tests.devices import one_card
 from tests.devices.one_card import CONSTANT
 
-pytestmark = [pytest.mark.cuda_build, pytest.mark.nightly]
+pytestmark = [pytest.mark.cuda_build, pytest.mark.slow]
 
 ALLREDUCE = ("--strategy", "allreduce")
 

@@ -7,7 +7,7 @@ import pytest
 from tests.cli.generated_methods import Case
 from tests.integrations.launch import DECTOOL, ENV
 
-pytestmark = [pytest.mark.cuda_build, pytest.mark.nightly]
+pytestmark = [pytest.mark.cuda_build, pytest.mark.slow]
 
 
 @pytest.mark.parametrize(("seed", "n", "stops"), [(20, 4, False), (23, 2, True)])

@@ -18,7 +18,7 @@ from dectool.planning._defaults import FOUR_BITS
 from dectool.testing.strategies import builtin_cases
 from tests.cuda.checks import own_gpu
 
-pytestmark = [pytest.mark.cuda_build, pytest.mark.nightly]
+pytestmark = [pytest.mark.cuda_build, pytest.mark.slow]
 
 WIDTH = 128
 LAYERS = 16

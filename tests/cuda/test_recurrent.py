@@ -18,7 +18,7 @@ from tests.cuda.checks import checked
 from tests.cuda.test_training import SYNCHRONOUS, TWO_NODES
 from tests.optim.test_checkpoint import ASYNCHRONOUS
 
-pytestmark = [pytest.mark.cuda_build, pytest.mark.nightly]
+pytestmark = [pytest.mark.cuda_build, pytest.mark.slow]
 
 
 def place(rnn):

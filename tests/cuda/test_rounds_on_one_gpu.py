@@ -14,7 +14,7 @@ from tests.cuda.checks import read_counters
 from tests.cuda.test_networks import run_on_one_gpu
 from tests.problems import shared_gpu, test_clients
 
-pytestmark = [pytest.mark.cuda_build, pytest.mark.nightly]
+pytestmark = [pytest.mark.cuda_build, pytest.mark.slow]
 
 
 def count_one_more(algorithm, problem, *, has_record=False, **options):
@@ -40,7 +40,7 @@ def count_one_more(algorithm, problem, *, has_record=False, **options):
     [
         (6, "nodes"),
         *(
-            pytest.param(n, network, marks=pytest.mark.nightly)
+            (n, network)
             for n, network in [(1, "none"), (4, "links"), (5, "scaled"), (7, "links"), (8, "nodes")]
         ),
     ],
@@ -80,7 +80,7 @@ def test_the_launches_of_a_collective_are_linear_in_the_ranks(gpus, n, operation
     assert waits == 0
 
 
-@pytest.mark.parametrize("form", ["pairs", pytest.param("samples", marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("form", ["pairs", "samples"])
 def test_clients_have_the_history_of_the_cpu(gpus, form):
     run_on_one_gpu(gpus, partial(shared_gpu.check_clients, form))
 
@@ -115,7 +115,6 @@ def test_a_round_of_clients_uploads_only_indices(gpus, n, form, algorithm, sampl
     assert waits == 0
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("name", shared_gpu.RECORDS)
 def test_records_are_those_of_the_cpu(gpus, name):
     run_on_one_gpu(gpus, partial(shared_gpu.check_records, name))
@@ -132,7 +131,7 @@ def test_a_record_downloads_no_model(gpus, n, algorithm):
     assert waits <= 5
 
 
-@pytest.mark.parametrize("records", [pytest.param(1, marks=pytest.mark.nightly), 5])
+@pytest.mark.parametrize("records", [1, 5])
 def test_records_take_a_bounded_share_of_a_small_gpu(gpus, records):
     problem = shared_gpu.create_problem(4, width=50)
     models = 8 * problem.size * problem.dim

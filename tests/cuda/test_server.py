@@ -11,7 +11,7 @@ import dectool
 from dectool import algorithms, problems, topology
 from dectool.errors import AdviceWarning
 
-pytestmark = [pytest.mark.cuda_build, pytest.mark.nightly]
+pytestmark = [pytest.mark.cuda_build, pytest.mark.slow]
 
 
 @dataclass(frozen=True)

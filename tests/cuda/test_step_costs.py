@@ -10,7 +10,7 @@ from benchmarks.cuda_stub.host_time import WAYS, Model, measure, start_ranks
 from dectool import optim
 from dectool.optim._engine._launch_counts import COUNTERS
 
-pytestmark = [pytest.mark.cuda_build, pytest.mark.nightly]
+pytestmark = [pytest.mark.cuda_build, pytest.mark.slow]
 
 
 LAUNCHES = {
@@ -27,8 +27,6 @@ LAUNCHES = {
     "LocalSGD, a round": 17,
     "DiLoCo, minmax8, a round": 279,
 }
-
-ALWAYS = ("hook, minmax8", "AllReduce, minmax8", "OneBitAdam", "PowerSGD")
 
 
 @pytest.fixture(scope="module")
@@ -55,10 +53,7 @@ def check_plan(strategy, n, costs):
 
 
 @pytest.mark.sample(2)
-@pytest.mark.parametrize(
-    "name",
-    [pytest.param(name, marks=[] if name in ALWAYS else pytest.mark.nightly) for name in LAUNCHES],
-)
+@pytest.mark.parametrize("name", LAUNCHES)
 def test_launches_depend_on_neither_ranks_nor_transport(ranks, name):
     for n, transport in ((2, "CuPy"), (4, "PyTorch")):
         costs = measure(ranks, WAYS[name], n, transport, rounds=1)
@@ -67,7 +62,6 @@ def test_launches_depend_on_neither_ranks_nor_transport(ranks, name):
         check_plan(WAYS[name], n, costs)
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("name", "counts"), [("SparseLoCo, a round", (4138, 0)), ("SGP", (205, 17))]
 )
@@ -83,7 +77,6 @@ def test_compressed_gossip_sends_the_model_as_one_bucket(ranks, n, neighbors):
     assert costs[:3] == (10 + 3 * neighbors, 0, 2 * neighbors)
 
 
-@pytest.mark.nightly
 def test_a_window_strategy_is_charged_its_wait(ranks):
     strategy = optim.WindowAverage("minmax8")
     planned = dectool.run(count_as_planned, n=2, args=[strategy]).values[0]

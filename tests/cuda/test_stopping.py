@@ -20,7 +20,7 @@ from tests.clusters import TIMEOUT, import_module
 from tests.cuda.checks import checked
 from tests.cuda.conftest import RANKS
 
-pytestmark = [pytest.mark.cuda_build, pytest.mark.nightly]
+pytestmark = [pytest.mark.cuda_build, pytest.mark.slow]
 
 
 def catch_stop(comm, where, program, *args):
@@ -133,7 +133,6 @@ def read_last_steps(folder):
     return [int(path.read_text()) for path in folder.glob("*.step")]
 
 
-@pytest.mark.nightly
 def test_solve(stub_env, tmp_path):
     problem = problems.Quadratic.random(2, 6)
     options = {"steps": 100, "record_every": 100, "device": "cuda"}
@@ -148,8 +147,8 @@ def test_solve(stub_env, tmp_path):
     "options",
     [
         "--strategy localsgd:4",
-        pytest.param("--strategy adpsgd", marks=pytest.mark.nightly),
-        pytest.param("", marks=pytest.mark.nightly),
+        "--strategy adpsgd",
+        "",
     ],
 )
 def test_a_script_with_its_own_collectives(stub_env, tmp_path, options):

@@ -8,7 +8,7 @@ from benchmarks.simulation.asynchronous_mpi import CASES
 from dectool.errors import AdviceWarning
 from tests import timed_processes as facts
 
-pytestmark = [pytest.mark.cuda_build, pytest.mark.nightly, pytest.mark.usefixtures("no_races")]
+pytestmark = [pytest.mark.cuda_build, pytest.mark.slow, pytest.mark.usefixtures("no_races")]
 
 
 @pytest.mark.sample(2)

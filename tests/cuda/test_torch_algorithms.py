@@ -13,7 +13,7 @@ from tests.cuda.test_networks import run_on_one_gpu
 from tests.optim import test_recipes
 from tests.problems import models, rounds, test_clients
 
-pytestmark = [pytest.mark.cuda_build, pytest.mark.nightly]
+pytestmark = [pytest.mark.cuda_build, pytest.mark.slow]
 
 
 @pytest.mark.sample(1)

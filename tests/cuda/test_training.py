@@ -19,7 +19,7 @@ from tests.devices import programs
 from tests.devices.programs import drawing, train, trainer, values
 from tests.optim.test_checkpoint import ASYNCHRONOUS, EVERY_STEP, IN_ROUNDS, OWN_STEPS
 
-pytestmark = [pytest.mark.cuda_build, pytest.mark.nightly]
+pytestmark = [pytest.mark.cuda_build, pytest.mark.slow]
 
 BUCKETS = optim.AllReduce(bucket_bytes=100)
 LEAD = algorithms.LEAD(lr=1.0, compressor="qsgd:4")

@@ -13,7 +13,7 @@ import torch.distributed as dist
 from benchmarks.gpu import training as gpu_training
 from tests.cuda.checks import own_gpu
 
-pytestmark = [pytest.mark.cuda_build, pytest.mark.nightly]
+pytestmark = [pytest.mark.cuda_build, pytest.mark.slow]
 
 
 def compare_small_models(comm, store):

@@ -16,7 +16,7 @@ from tests.cuda.checks import checked, read_counters
 from tests.devices import programs
 from tests.mpi.window_ways import by_way
 
-pytestmark = [pytest.mark.cuda_build, pytest.mark.nightly]
+pytestmark = [pytest.mark.cuda_build, pytest.mark.slow]
 
 STEPS = 3
 WIDTH = 400

@@ -286,7 +286,7 @@ def test_so_does_one_in_a_step():
         dectool.solve(Differentiating(), problems.Quadratic.random(4, 2), steps=1)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_that_backend_serves_it():
     assert dectool.run(average_by_own_function, n=3, backend="sim-processes").values == [1.0] * 3
 

@@ -54,7 +54,7 @@ def launched(command, body, tmp_path):
     return subprocess.run(command, env=env, capture_output=True, text=True, timeout=150)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "body", "seen"),
     [
@@ -74,7 +74,7 @@ def test_each_rank_gets_its_own_gpu(command, body, seen, tmp_path):
     assert f"GPUs 4 5 of {seen}" in done.stdout, done.stderr
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_a_gpu_is_assigned_before_mpi_initializes_cuda(tmp_path):
     body = f"""
 from dectool.communicator import when_imported
@@ -97,7 +97,7 @@ def test_more_ranks_than_gpus_may_share_them():
         check_spread([(0, GPU._replace(bus=bus, offered=3)) for bus in "0101"])
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_mig_instances_are_separate_devices(cuda, monkeypatch):
     monkeypatch.setattr(_nccl, "version", lambda: 23000)
     everyone = []

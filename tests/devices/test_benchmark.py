@@ -11,7 +11,7 @@ from benchmarks.gpu import operations as gpu
 from docs._ext.gpu_results import tables
 from tests.devices.programs import drawing
 
-pytestmark = pytest.mark.nightly
+pytestmark = pytest.mark.slow
 
 
 def test_every_line_reaches_the_manual(devices, tmp_path, monkeypatch):

@@ -41,7 +41,7 @@ def host_messages(comm):
     return found
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @NATIVE
 @pytest.mark.parametrize("n", [2, 3])
 def test_results_agree_with_the_simulator_up_to_rounding(devices, n):
@@ -120,7 +120,7 @@ def test_a_steady_step_has_one_call_per_bucket_and_nothing_on_the_host(devices, 
         assert extra <= (call == "group")
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @NATIVE
 @pytest.mark.parametrize(
     ("dtype", "deterministic", "most"),
@@ -166,7 +166,7 @@ def test_communicators_of_the_same_ranks_share_a_connection(devices):
     assert devices.run(program, n=4).values == [2] * 4
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize("compressor", [None, "minmax8"])
 def test_a_hierarchical_average_overlaps_with_the_backward_pass(devices, compressor):
     def program(comm, where):
@@ -356,7 +356,7 @@ def test_a_container_with_a_few_host_numbers_stays_on_the_gpu(devices):
     assert devices.run(program, n=3, args=("gpu",)).values == expected
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize("changed", [False, True])
 def test_guards_launch_no_kernels_after_the_first_steps(devices, changed):
     def program(comm):
@@ -423,7 +423,7 @@ def test_a_compressed_allreduce_uses_the_collectives_of_nccl(devices, compressor
     assert found == [(found[0][0], 0)] * 4
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @NATIVE
 def test_error_feedback_within_nodes_of_gpus_loses_nothing(devices):
     def program(comm):
@@ -438,7 +438,7 @@ def test_error_feedback_within_nodes_of_gpus_loses_nothing(devices):
     assert max(devices.run(program, n=4, ranks_per_node=2).values) < 1e-6
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 def test_half_precision_models_are_compressed_on_the_gpu(devices, dtype):
     def program(comm, where):

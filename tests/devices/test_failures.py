@@ -51,7 +51,6 @@ def test_the_oldest_transfer_has_a_deadline(monkeypatch):
     assert not aborted.is_set()  # that would release the unfilled buffers, also to other ranks
 
 
-@pytest.mark.nightly
 @pytest.mark.timed
 @pytest.mark.parametrize("devices", ["nccl", "native"], indirect=True)
 def test_the_timeout_covers_a_stalled_transfer(devices):
@@ -70,7 +69,7 @@ def test_the_timeout_covers_a_stalled_transfer(devices):
     ("failure", "block", "text"),
     [
         (None, 'watchdog.calling("allreduce")', "allreduce did not complete on the GPU"),
-        pytest.param("lost", "open(os.devnull)", "lost the connection", marks=pytest.mark.nightly),
+        ("lost", "open(os.devnull)", "lost the connection"),
     ],
 )
 def test_a_rank_whose_program_is_blocked_exits_without_an_abort(failure, block, text):

@@ -77,7 +77,6 @@ def test_torch_save_opens_no_file_that_a_failed_transfer_keeps_it_from_filling(d
     assert torch.load(tmp_path / "note 0") == "on the host"
 
 
-@pytest.mark.nightly
 @pytest.mark.timed
 def test_a_rank_that_hangs_costs_no_checkpoint(tmp_path):
     args = "cpu", tmp_path / "weights.pt", False

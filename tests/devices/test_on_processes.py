@@ -108,7 +108,6 @@ def test_only_staged_codes_reach_the_host(devices, ways) -> None:
     assert result.values == [1004 * ("staged" in ways)] * 4
 
 
-@pytest.mark.nightly
 def test_by_nccl_the_host_waits_for_no_data(devices) -> None:
     def program(comm: Any) -> tuple[int, int]:
         for i in ("", "i"):
@@ -152,7 +151,6 @@ def test_ranks_that_share_a_device(devices) -> None:
     assert devices.run(program, n=4).values == dectool.run(program, n=4).values
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("devices", ["ipc"], indirect=True)
 def test_memory_is_used_again(devices) -> None:
     def program(comm: Any) -> tuple[int, int]:
@@ -188,7 +186,6 @@ def test_what_nccl_would_take_silently_is_an_error(devices, connected, operation
         devices.run(program, n=2, timeout=30)
 
 
-@pytest.mark.nightly
 def test_a_dead_rank_is_named() -> None:
     def program(comm: Any) -> None:
         comm.allreduce(np.ones(3))
@@ -201,7 +198,6 @@ def test_a_dead_rank_is_named() -> None:
         dectool.run(program, n=2, backend="mpi", env={"DECTOOL_DEVICE": "checking"})
 
 
-@pytest.mark.nightly
 def test_the_doctor_tells_the_transports(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     assert describe_gpus() == "no NVIDIA GPU found"

@@ -59,7 +59,6 @@ def test_a_compiled_model_overlaps(devices, strategy, wrapper):
         np.testing.assert_allclose(weights, eager, rtol=0, atol=1e-7)
 
 
-@pytest.mark.nightly
 def test_a_lightning_script_has_the_bits_of_the_simulator(tmp_path, monkeypatch):
     from tests.integrations import launch  # not on the ranks, whose environment differs
 

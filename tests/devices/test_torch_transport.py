@@ -66,7 +66,7 @@ def test_operations_have_the_bits_and_the_traffic_of_the_simulator(devices, prog
     assert (real.messages, real.bytes) == (expected.messages, expected.bytes)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @natively
 def test_the_collectives_of_the_group_agree_with_the_simulator(devices):
     real = devices.run(programs.collectives, args=("cpu",), **TWO_NODES)
@@ -74,7 +74,7 @@ def test_the_collectives_of_the_group_agree_with_the_simulator(devices):
     assert set(real.transports.values()) == {"torch"}
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @natively
 @pytest.mark.parametrize("compressor", [None, "cast:float16", "minmax8"])
 def test_training_beside_a_process_group_of_the_script(devices, compressor, tmp_path):
@@ -109,7 +109,6 @@ def test_a_mismatch_raises_instead_of_ending_the_process(devices):
         devices.run(program, n=2, timeout=TIMEOUT)
 
 
-@pytest.mark.nightly
 @pytest.mark.timed
 @natively
 def test_a_transfer_without_an_answer_times_out_and_the_processes_live_on(devices):

@@ -46,14 +46,12 @@ def test_one_to_four_ranks(devices, strategy, n):
     check_bits(devices, train, strategy, n=n)
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("devices", ["ipc", "mixed", "staged"], indirect=True)
 def test_other_transports(devices):
     for strategy in (BUCKETS, optim.AWC(), optim.AWC("minmax8")):
         check_bits(devices, train, strategy, 4, n=4)
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize(
     "strategy",
     [
@@ -134,7 +132,6 @@ def test_the_host_never_waits_for_the_device(devices, strategy):
     assert devices.run(program, n=3).values == [(early, [], 0)] * 3
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("strategy", [BUCKETS, optim.AWC()], ids=repr)
 def test_ranks_with_other_passes_than_their_neighbors(devices, strategy):
     """Fewer steps, layers that are computed anew, a forward pass alone, and changing graphs."""

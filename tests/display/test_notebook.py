@@ -49,7 +49,6 @@ def executed(backend: str) -> list[str]:
     return shown
 
 
-@pytest.mark.nightly
 @pytest.mark.timed
 @pytest.mark.processes
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
@@ -117,7 +116,7 @@ def with_outputs(name: str, monkeypatch: pytest.MonkeyPatch) -> Any:
     return nbclient.NotebookClient(notebook, timeout=250, kernel_name="python3").execute()
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_the_theory_is_valid(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -151,7 +150,7 @@ def test_the_first_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     assert (same_bits, same_table) == ("True", "True")
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.timeout(200)
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_destress_beats_its_baselines(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -163,7 +162,7 @@ def test_destress_beats_its_baselines(monkeypatch: pytest.MonkeyPatch) -> None:
     assert len(outputs(figure, "image/png")) == 1
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.timeout(200)
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_bridge_withstands_the_attack_that_stops_dgd(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -178,7 +177,7 @@ def test_bridge_withstands_the_attack_that_stops_dgd(monkeypatch: pytest.MonkeyP
     assert len(outputs(figure, "image/png")) == 1
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.timeout(300)
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
@@ -195,7 +194,7 @@ def test_a_new_method_runs_on_mpi_as_fast_as_proved(monkeypatch: pytest.MonkeyPa
     assert measured <= bound < 1
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize("name", [path.stem for path in NOTEBOOKS if path.stem not in CHECKED])

@@ -100,7 +100,7 @@ def cell(tmp_path):
         yield run
 
 
-@pytest.mark.parametrize("backend", ["stacked", pytest.param("mpi", marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("backend", ["stacked", "mpi"])
 def test_results_follow_edits_and_survive_interrupts(backend, cell, tmp_path):
     if backend == "mpi":
         pytest.importorskip("mpi4py", reason="needs the extra mpi: pip install '.[mpi]'")

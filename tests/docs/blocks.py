@@ -16,15 +16,11 @@ from docs._ext import snippets as reader
 mpl.use("Agg")
 
 
-def choose_marks(name: str, blocks: list[reader.Snippet]) -> list[pytest.MarkDecorator]:
-    """Return the marks of the page with a file name; one that starts processes runs alone."""
+def choose_marks(blocks: list[reader.Snippet]) -> list[pytest.MarkDecorator]:
+    """Return the marks of a page with these blocks; one that starts processes runs alone."""
     mpi = re.compile("""backend="mpi"|'--backend', 'mpi'""")
-    marks = []
-    if any(mpi.search(block.code) for block in blocks if not block.not_run):
-        marks.append(pytest.mark.processes)
-    if name in ("quickstart.md", "scripts.md"):  # test_readme.py runs the quick start in CI
-        marks.append(pytest.mark.nightly)
-    return marks
+    uses_mpi = any(mpi.search(block.code) for block in blocks if not block.not_run)
+    return [pytest.mark.processes] if uses_mpi else []
 
 
 def check_blocks(page: Path, blocks: list[reader.Snippet]) -> None:

@@ -46,7 +46,6 @@ def test_the_quick_start_prints_what_it_shows(run, index):
     assert doctest.OutputChecker().check_output(shown, printed, doctest.ELLIPSIS), printed
 
 
-@pytest.mark.nightly
 @pytest.mark.timeout(1200)
 def test_the_study_makes_the_choices_that_the_readme_shows_and_advises_a_switch(run):
     [(command, shown)] = find_commands(README, "compare")

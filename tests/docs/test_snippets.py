@@ -28,7 +28,7 @@ SNIPPETS = {page: reader.snippets(page.read_text(encoding="utf-8")) for page in 
 
 def marked(page: Path) -> Any:
     """Return a page as a parameter."""
-    marks = choose_marks(page.name, SNIPPETS[page])
+    marks = choose_marks(SNIPPETS[page])
     if find_figures(page):
         marks.append(pytest.mark.manual)
     return pytest.param(page, id=page.relative_to(ROOT).as_posix(), marks=marks)

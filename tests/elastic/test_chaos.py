@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 pytestmark = [
-    pytest.mark.nightly,
+    pytest.mark.slow,
     pytest.mark.etcd,
     pytest.mark.skipif(sys.platform != "linux", reason="finds its workers in /proc"),
 ]

@@ -87,7 +87,7 @@ def test_the_job_retries_without_a_limit_only_what_is_worth_it():
     assert "backoffLimit" not in job
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.etcd
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("describe", [describe_task, describe_pod])

@@ -40,7 +40,6 @@ def test_collectives_of_one_machine_stay_on_the_devices(backend):
     assert values == [([2, 4, 4, 4, 2, 2], 0, 4000)] * 2
 
 
-@pytest.mark.nightly
 def test_a_node_on_devices_fails_and_rejoins(backend):
     def program(comm):
         strategy, plan = optim.PerNode(optim.DiLoCo(every=4)), {(3, 6): signal.SIGKILL}

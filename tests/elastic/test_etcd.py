@@ -126,7 +126,7 @@ def open_keys(join, patience=FOREVER):
     return keys
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @real
 @pytest.mark.usefixtures("trusted")
 def test_workers_log_in_over_tls(guarded, certificates, elastic, export):

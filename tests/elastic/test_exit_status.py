@@ -64,7 +64,7 @@ def site(elastic, monkeypatch):
 @pytest.fixture(
     params=[
         pytest.param("etcd", marks=pytest.mark.etcd),
-        pytest.param("TCPStore", marks=pytest.mark.nightly),
+        pytest.param("TCPStore", marks=pytest.mark.slow),
     ]
 )
 def join(request, tmp_path, port):
@@ -92,7 +92,7 @@ def test_a_site_after_the_end_succeeds_only_with_the_same_command(join):
     assert Path("starts").read_text() == "xx"
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize(("cause", "status"), [("bug", 1), ("preempted", 75)])
 def test_a_run_that_has_not_finished_runs_again(join, cause, status):
     command = f"run program.py -n 1 --join {join}"
@@ -104,7 +104,7 @@ def test_a_run_that_has_not_finished_runs_again(join, cause, status):
     assert invoke(f"{command} -- old")[0] == 2  # it was no part of the generation that finished
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize(("cause", "statuses"), [("bug", [75, 1]), ("preempted", [75, 75])])
 def test_no_site_succeeds_if_one_keeps_the_run_from_finishing(join, cause, statuses):
     Path("program.py").write_text(PROGRAM.replace(f'os.path.exists("{cause}")', "comm.rank"))
@@ -114,7 +114,7 @@ def test_no_site_succeeds_if_one_keeps_the_run_from_finishing(join, cause, statu
     assert [first, second.returncode] == statuses
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_a_site_whose_run_finishes_as_its_workers_start(join, monkeypatch):
     command = f"run program.py -n 2 --join {join}"
     assert invoke(command)[0] == 0
@@ -124,13 +124,13 @@ def test_a_site_whose_run_finishes_as_its_workers_start(join, monkeypatch):
     assert (code, "has already finished with the same command" in text) == (0, True)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_a_site_that_waits_in_vain_for_another_may_be_retried(join):
     code, text = invoke(f"run program.py -n 2 --slots 0 --join {join} --timeout 0.5")
     assert (code, "has not come" in text) == (75, True)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_a_site_that_cannot_go_on_without_another_may_be_retried(join, elastic):
     Path("waits.py").write_text("def program(comm):\n    comm.barrier()\n    comm.barrier()\n")
 
@@ -146,7 +146,7 @@ def test_a_site_that_cannot_go_on_without_another_may_be_retried(join, elastic):
     assert code == 75, text
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_a_store_that_does_not_answer_may_be_retried(port):
     join = f"--join etcd://127.0.0.1:{port}/job"
     code, text = invoke(f"run program.py -n 2 {join} --backend elastic:store_timeout=0.1s")

@@ -76,7 +76,7 @@ def test_ranks_that_gather_sparse_messages_end_equal_after_a_rejoin(elastic):
     [
         optim.AWC(),
         optim.ADPSGD(),
-        pytest.param(algorithms.AsynchronousModelAverage(1.0), marks=pytest.mark.nightly),
+        algorithms.AsynchronousModelAverage(1.0),
     ],
     ids=repr,
 )

@@ -128,7 +128,7 @@ def program(comm):
 """
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "options", "name"),
     [(SCRIPT, "--strategy allreduce", "scale"), (FUNCTION, "", "value of SCALE")],

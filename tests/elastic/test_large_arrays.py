@@ -102,7 +102,6 @@ def train(comm):
     return found, all(adopted)
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("missing", ["error", "self"])
 def test_means_become_the_gradients_with_the_bits_of_the_simulator(elastic, missing):
     options = {"n": 2, "ranks_per_node": 1, "missing": missing}

@@ -113,7 +113,6 @@ def test_a_waiting_run_is_checked_and_then_begins(elastic, join, ports, monkeypa
     assert first.result().values == [3, 3, None]
 
 
-@pytest.mark.nightly
 def test_doctors_meet_without_a_run(join, small):
     with ThreadPoolExecutor() as pool:
         others = [pool.submit(check, join, 3) for _ in range(2)]

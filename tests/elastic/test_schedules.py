@@ -99,7 +99,6 @@ def test_the_sample_finds_a_planted_split_brain(monkeypatch):
     assert any(text.startswith("split brain: at step") for text in found)
 
 
-@pytest.mark.nightly
 def test_the_sample_finds_a_planted_loss_of_checkpoints(monkeypatch):
     def choose_the_oldest(steps, ranks):
         usable = [name for name, manifest in steps.items() if manifest.saved_ranks]

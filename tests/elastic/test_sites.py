@@ -154,7 +154,6 @@ def test_without_the_store_training_goes_on_until_a_worker_is_lost(elastic, stor
         assert [*saved["model"]] == ["0.weight", "0.bias", "2.weight", "2.bias"]
 
 
-@pytest.mark.nightly
 def test_two_sites_train_an_unchanged_script(port):
     command = [
         sys.executable,
@@ -240,7 +239,6 @@ print(f"rank {comm.rank} of {comm.size} on {comm.backend}, restarts: {comm.resta
 """
 
 
-@pytest.mark.nightly
 def test_init_under_torchrun_restarts_only_the_worker_that_hangs(port, tmp_path):
     (script := tmp_path / "script.py").write_text(SCRIPT)
     command = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", "2"]

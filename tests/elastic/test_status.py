@@ -57,7 +57,6 @@ def test_a_loaded_checkpoint_is_no_progress():
 
 
 @pytest.mark.slow
-@pytest.mark.nightly
 def test_a_run_from_its_first_site_to_a_lost_worker(elastic, port, tmp_path, monkeypatch):
     def train(comm):
         import torch
@@ -140,7 +139,7 @@ def test_a_run_from_its_first_site_to_a_lost_worker(elastic, port, tmp_path, mon
     assert have_states("finished", "finished", "lost")(run["slots"])
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_a_run_without_a_token_or_steps(elastic, port, tmp_path, monkeypatch):
     monkeypatch.delenv("DECTOOL_TOKEN", raising=False)
     join = f"127.0.0.1:{port}"

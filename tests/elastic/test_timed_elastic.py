@@ -25,7 +25,6 @@ def test_a_computing_rank_has_the_costs_of_each_time(elastic):
     facts.check_costs_of_a_computing_rank(elastic())
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("name", facts.DEADLOCKS)
 def test_a_deadlock_has_the_history(elastic, name):
     facts.check_deadlock_has_history(elastic(), **facts.DEADLOCKS[name])

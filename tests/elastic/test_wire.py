@@ -52,7 +52,7 @@ def with_header(*fields, data=b""):
     return [len(header).to_bytes(4, "little") + header + data]
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @given(TREES, st.lists(st.integers(0, 400), max_size=4))
 def test_any_division_into_frames_returns_the_value(value, cuts):
     data, cuts = encode_value(value), sorted(cuts)

@@ -9,7 +9,6 @@ pytestmark = pytest.mark.slow
 pytest.importorskip("sklearn", reason="needs the extra data")
 
 
-@pytest.mark.nightly
 def test_it_prints_the_report_and_a_table(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -88,7 +88,6 @@ def assert_same_bits(real, simulated):
         np.testing.assert_allclose(real[name], simulated[name], rtol=1e-6, err_msg=name)
 
 
-@pytest.mark.nightly
 def test_a_first_and_a_resumed_job_on_mpi_have_the_simulated_bits(folder, cluster, tmp_path):
     file = tmp_path / "run.npz"
     job = {"backend": cluster, "checkpoint": file, "checkpoint_every": 2, "resume": file}
@@ -98,7 +97,6 @@ def test_a_first_and_a_resumed_job_on_mpi_have_the_simulated_bits(folder, cluste
         assert_same_bits(real, simulated)
 
 
-@pytest.mark.nightly
 @pytest.mark.processes
 @pytest.mark.timeout(300)
 def test_the_script_continues_after_a_signal_to_mpiexec(folder, tmp_path):

@@ -26,7 +26,6 @@ def test_it_draws_a_figure(
     assert "asynchronous" in capsys.readouterr().out
 
 
-@pytest.mark.nightly
 def test_measured_and_predicted() -> None:
     from examples import stragglers as example
 

@@ -13,7 +13,6 @@ pytest.importorskip("matplotlib", reason="needs the extra plot")
 pytest.importorskip("mlxtend", reason="needs the extra data")
 
 
-@pytest.mark.nightly
 @pytest.mark.processes
 @pytest.mark.timeout(300)
 def test_it_draws_a_figure_and_processes_agree(

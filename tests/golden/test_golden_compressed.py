@@ -81,7 +81,7 @@ def test_floor_is_that_of_rounding(algorithm):
     assert distance(algorithm, 2000) < 2e-13
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_sum_in_place_of_replicas_does_not_drift():
     # Keeping W h itself in place of (W - I) h, rounding errors add up: 6e-11 after 4000 steps.
     problem = problems.Quadratic.random(8, 64, kappa=4.0, heterogeneity=1.0, seed=0)

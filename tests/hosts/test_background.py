@@ -32,7 +32,6 @@ def results(comm: Any) -> list[Any]:
     return [request.wait() for request in reversed(started)]
 
 
-@pytest.mark.nightly
 def test_the_bits_and_the_traffic_are_those_of_the_simulator(cluster: dectool.Cluster) -> None:
     real = cluster.run(results)
     expected = dectool.run(results, n=4, ranks_per_node=2)

@@ -55,7 +55,6 @@ def start(lab: Lab, program: Any, **options: Any) -> dectool.Result:
     return dectool.run(program, backend="mpi", **{**given, **options})
 
 
-@pytest.mark.nightly
 @pytest.mark.timed
 def test_an_exception_is_raised_with_rank_and_host(cluster: dectool.Cluster, lab: Lab) -> None:
     def program(comm: Any) -> None:
@@ -81,7 +80,6 @@ def test_a_killed_rank_is_named_with_its_host(quiet: Lab) -> None:
     assert nothing_left(quiet)
 
 
-@pytest.mark.nightly
 @pytest.mark.timed
 def test_a_rank_that_does_not_wait_is_asked_where_it_is(quiet: Lab) -> None:
     def program(comm: Any) -> None:
@@ -111,7 +109,6 @@ SCRIPT = """
 """
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL], ids=["Ctrl-C", "SIGKILL"])
 def test_no_process_is_left(number: signal.Signals, tmp_path: Path, rights: None) -> None:
     script = tmp_path / "script.py"
@@ -157,7 +154,6 @@ def test_a_host_without_mpi_is_named(quiet: Lab) -> None:
     assert nothing_left(quiet)
 
 
-@pytest.mark.nightly
 def test_a_host_without_this_python_is_named(
     quiet: Lab, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -173,7 +169,6 @@ def test_a_host_without_this_python_is_named(
     assert list(start(quiet, lambda comm: comm.rank).values) == [0, 1, 2, 3]
 
 
-@pytest.mark.nightly
 def test_a_host_without_dectool_is_named(quiet: Lab) -> None:
     assert dectool.__file__ is not None
     launcher = quiet.launcher_hiding(Path(dectool.__file__).resolve().parent, host=1)

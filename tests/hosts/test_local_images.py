@@ -72,7 +72,6 @@ def train(folder, flips, **options):
     return dectool.solve(method, problem, steps=6, batch_size=4, record_every=3, **options)
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("flips", [True, False])
 def test_each_host_trains_on_the_images_of_its_own_disk(cluster, local_disk, tmp_path, flips):
     visible = cluster.run(lambda comm: sorted(int(path.name) for path in local_disk.iterdir()))

@@ -13,7 +13,6 @@ from tests.sim.test_node_collectives import everything
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("sizes", [[2, 2], [2, 1]])
 def test_collectives_have_the_bits_of_a_fabric_of_the_same_shape(cluster, sizes):
     real = cluster.run(everything, sum(sizes))

@@ -35,7 +35,6 @@ def start(sites, *options):
         sites.start(rank, launch, sites.folder, [rank], 2, runs, join, TIMEOUTS | more)
 
 
-@pytest.mark.nightly
 def test_an_outage_between_two_rounds_evicts_nobody():
     with open_sites(Lab(2)) as sites:
         start(sites, *[{"ports": range(29401, 29403)}] * 2)
@@ -48,7 +47,6 @@ def test_an_outage_between_two_rounds_evicts_nobody():
         assert [json.loads(one.read_text()) for one in sites.folder.glob("*.json")] == [[3.0]] * 2
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("first", [0, 1])
 def test_a_site_whose_address_leads_nowhere_is_told_so(first, monkeypatch):
     def start_late(launcher, rank, start=Launcher._start):

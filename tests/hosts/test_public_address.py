@@ -18,7 +18,6 @@ print(dectool.run(lambda comm: comm.allreduce(1, "sum"), 2, backend=site).values
 """
 
 
-@pytest.mark.nightly
 def test_a_site_behind_nat_hosts_the_store(lab):
     inside = ["ip", "netns", "exec", lab.names[0]]
     route = ["203.0.113.4", "via", lab.addresses[1]]  # which forwards nothing

@@ -9,7 +9,7 @@ import dectool
 from tests.hosts.test_slurm import ROOT
 from tests.hosts.test_slurm_recipes import check_against_simulation, slurm  # noqa: F401 (a fixture)
 
-pytestmark = [pytest.mark.nightly, pytest.mark.slurm]
+pytestmark = [pytest.mark.slow, pytest.mark.slurm]
 
 
 def find_block(page, language, text):

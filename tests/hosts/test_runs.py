@@ -93,7 +93,6 @@ def test_output_comes_from_all_hosts(
     assert sorted(shown.err.splitlines()) == [f"[{rank}] an error" for rank in range(4)]
 
 
-@pytest.mark.nightly
 def test_large_arguments_and_values_pass(cluster: dectool.Cluster) -> None:
     x = np.random.default_rng(0).standard_normal(1 << 20)
 
@@ -104,7 +103,6 @@ def test_large_arguments_and_values_pass(cluster: dectool.Cluster) -> None:
         assert np.array_equal(value, x + rank)
 
 
-@pytest.mark.nightly
 def test_slots_say_where_ranks_run(lab: Lab) -> None:
     first, second = lab.addresses
     result = dectool.run(
@@ -119,7 +117,6 @@ def test_slots_say_where_ranks_run(lab: Lab) -> None:
     assert list(result.values) == [(name, os.getcwd()) for name in expected]
 
 
-@pytest.mark.nightly
 def test_the_command_line(lab: Lab, tmp_path: Path) -> None:
     script = tmp_path / "program.py"
     script.write_text("import socket\n\ndef program(comm):\n    return socket.gethostname()\n")
@@ -138,7 +135,6 @@ def test_the_command_line(lab: Lab, tmp_path: Path) -> None:
         assert f"'{name}'" in done.stdout
 
 
-@pytest.mark.nightly
 def test_the_doctor_checks_two_hosts(lab, monkeypatch):
     for name, value in lab.variables.items():
         monkeypatch.setenv(name, value)
@@ -168,7 +164,6 @@ def test_the_variable_of_streams_is_accepted_and_opens_no_port(cluster: dectool.
     assert cluster.run(program).values == [(1 << 15, [])] * 4
 
 
-@pytest.mark.nightly
 def test_the_store_of_a_script_listens_where_the_other_host_finds_it(
     cluster: dectool.Cluster, lab: Lab
 ) -> None:

@@ -67,7 +67,6 @@ def test_one_task_is_one_rank(slurm):
     assert (status, list_ranks(output)) == (0, ["rank 0 of 1 on node 0: 0.0"]), output
 
 
-@pytest.mark.nightly
 def test_the_doctor_reports_once(slurm):
     status, output = slurm.run("srun -N2 --ntasks-per-node=2 dectool doctor --cluster")
     assert status == 0, output

@@ -48,13 +48,11 @@ def list_hosts(result):
     return re.findall(r"hosts: (.*)", output)
 
 
-@pytest.mark.nightly
 def test_sbatch_spreads_the_ranks(slurm):
     result = slurm.submit(f"sbatch {TWO_NODES} --wrap 'python driver.py 4'")
     assert list_hosts(result) == ["n1 n1 n2 n2"]
 
 
-@pytest.mark.nightly
 def test_salloc_spreads_the_ranks(slurm):
     result = slurm.run(f"salloc {TWO_NODES} python driver.py 4")
     assert list_hosts(result) == ["n1 n1 n2 n2"]
@@ -65,7 +63,6 @@ def test_a_shell_spreads_the_ranks(slurm):
     assert list_hosts(result) == ["n1 n1 n2 n2"]
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("options", "line", "hosts"),
     [
@@ -79,7 +76,6 @@ def test_other_shells_launch_ranks(slurm, options, line, hosts):
     assert list_hosts(slurm.run_in_shell(f"srun {options} --pty bash", line)) == [hosts]
 
 
-@pytest.mark.nightly
 def test_init_in_a_shell_names_the_command_that_works(slurm):
     (slurm.home / "train.py").write_text(TRAIN)
     shell = "srun --nodes=2 --mpi=pmi2 --pty bash"
@@ -107,7 +103,6 @@ def test_tasks_that_hold_the_nodes_are_told_the_command_that_works(slurm):
     assert list_hosts(slurm.submit(advice)) == ["n1"]
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize(
     "srun", ["srun --ntasks=2", "salloc --nodes=2 srun --overlap", "SLURM_OVERLAP=1 srun --nodes=2"]
 )
@@ -115,7 +110,6 @@ def test_tasks_that_need_not_wait_launch_their_own_ranks(slurm, srun):
     assert len(list_hosts(slurm.run(f"{srun} python driver.py 1"))) == 2
 
 
-@pytest.mark.nightly
 def test_the_tasks_of_srun_are_the_ranks_with_pmix(slurm):
     result = slurm.run("PMIX_MCA_psec=native srun --nodes=2 --mpi=pmix python driver.py 2")
     assert list_hosts(result) == ["n1 n2"] * 2

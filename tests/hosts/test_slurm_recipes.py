@@ -69,7 +69,7 @@ def test_a_long_run_resumes_after_the_warning(slurm, monkeypatch):
     check_against_simulation(slurm, steps, monkeypatch)
 
 
-@pytest.mark.parametrize("jobs", [3, pytest.param(50, marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("jobs", [3, 50])
 def test_every_job_of_an_array_prints_the_local_table(slurm, jobs):
     status, output = slurm.submit(find_command("sbatch --array").replace("0-49", f"0-{jobs - 1}"))
     assert status == 0, output
@@ -88,12 +88,10 @@ def test_a_batch_job_prints_a_scaling_table(slurm):
     check_scaling_table(*slurm.submit(find_command("sbatch --nodes")))
 
 
-@pytest.mark.nightly
 def test_a_shell_prints_a_scaling_table(slurm):
     check_scaling_table(*slurm.run_in_shell(find_command("srun"), find_command("python")))
 
 
-@pytest.mark.nightly
 def test_a_scaling_table_under_srun_fails_with_the_fix(slurm):
     _, output = slurm.run("srun --nodes=2 --ntasks=3 --mpi=none python scaling.py")
     assert "Run it without srun: sbatch" in output

@@ -9,7 +9,7 @@ import pytest
 
 from tests.hosts.slurm import Slurm
 
-pytestmark = [pytest.mark.nightly, pytest.mark.slurm, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.slow, pytest.mark.slurm, pytest.mark.timeout(1500)]
 
 PAPER = """
 import hashlib, os, random, socket, sys, time

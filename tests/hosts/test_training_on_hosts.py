@@ -75,7 +75,7 @@ def test_the_bits_are_those_of_the_simulator(
 
 @pytest.mark.parametrize(
     "strategy",
-    [optim.AllReduce(bucket_bytes=1 << 19), pytest.param(optim.AWC(), marks=pytest.mark.nightly)],
+    [optim.AllReduce(bucket_bytes=1 << 19), optim.AWC()],
     ids=["AllReduce", "AWC"],
 )
 def test_a_large_model_matches_the_simulator(cluster: dectool.Cluster, strategy: Any) -> None:
@@ -110,7 +110,6 @@ def test_a_forward_pass_after_the_last_step_is_allowed(cluster: dectool.Cluster)
     assert cluster.run(program, topology=GRAPH).values[1] > 0.0
 
 
-@pytest.mark.nightly
 def test_gradients_leave_with_the_backward_pass(cluster: dectool.Cluster) -> None:
     strategy = optim.AllReduce(bucket_bytes=1000)  # the first weight, and the rest
 
@@ -137,7 +136,6 @@ def test_gradients_leave_with_the_backward_pass(cluster: dectool.Cluster) -> Non
     assert (real.messages, real.bytes) == (expected.messages, expected.bytes)
 
 
-@pytest.mark.nightly
 @pytest.mark.sample(4)
 @pytest.mark.parametrize("strategy", test_pipeline.COMBINED, ids=abbreviate)
 def test_buckets_on_a_thread_match_the_simulator(cluster: dectool.Cluster, strategy: Any) -> None:
@@ -148,7 +146,6 @@ def test_buckets_on_a_thread_match_the_simulator(cluster: dectool.Cluster, strat
     assert (real.messages, real.bytes) == (expected.messages, expected.bytes)
 
 
-@pytest.mark.nightly
 def test_skipped_steps_and_loads_with_buckets_in_flight(cluster: dectool.Cluster) -> None:
     def program(comm: Any) -> Any:
         model, strategy = test_pipeline.layers(3, 16), optim.AllReduce("auto", "sign", 1024)
@@ -175,7 +172,6 @@ def test_a_change_after_the_forward_pass_is_no_surprise(cluster: dectool.Cluster
         cluster.run(train, topology=GRAPH, args=(optim.AWC(), "late", True))
 
 
-@pytest.mark.nightly
 def test_devices_that_the_ranks_of_each_host_share(cluster: dectool.Cluster) -> None:
     """All three transports at once, beside the threads of messages and of windows."""
 

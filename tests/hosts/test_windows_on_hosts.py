@@ -57,7 +57,6 @@ def test_nothing_is_lost_between_hosts(cluster: dectool.Cluster) -> None:
     assert cluster.run(guarded_counter, args=(10,), timeout=20.0).values[0] == expected
 
 
-@pytest.mark.nightly
 @pytest.mark.timed
 def test_one_rank_on_each_host(lab: Lab, capsys: pytest.CaptureFixture[str]) -> None:
     """A put is seen while its target computes; the figure is printed."""

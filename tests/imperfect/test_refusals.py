@@ -192,7 +192,7 @@ def test_nothing_answers_for_the_perfect_graph(call):
         call(create())
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_a_training_wrapper_refuses_it():
     torch = pytest.importorskip("torch")
     from dectool import optim

@@ -168,7 +168,7 @@ def test_solve_repeats_and_only_the_networks_seed_changes_it():
 
 @pytest.mark.parametrize(
     ("network", "processes"),
-    [(create(), 1), (create, 1), pytest.param(create(), 2, marks=pytest.mark.nightly)],
+    [(create(), 1), (create, 1), pytest.param(create(), 2, marks=pytest.mark.slow)],
 )
 def test_each_seed_of_a_comparison_has_its_own_network(network, processes, tmp_path):
     options = {"steps": 30, "seeds": 3, "processes": processes, "directory": tmp_path}
@@ -186,7 +186,7 @@ def experiment(method, seed, lr, delay):
     return solve(method(lr), topology=create(delay=range(delay)), seed=seed)
 
 
-@pytest.mark.parametrize("processes", [1, pytest.param(2, marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("processes", [1, pytest.param(2, marks=pytest.mark.slow)])
 def test_each_seed_of_a_study_has_its_own_network(processes, tmp_path):
     tune = {algorithms.DGD: {"lr": [0.02, 0.05]}}
     options = {"across": {"delay": [2, 4]}, "seeds": 2, "directory": tmp_path}

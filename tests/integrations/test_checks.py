@@ -11,8 +11,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.processes]
 SCRIPT = SCRIPTS / "checked.py"
 BACKENDS = [
     "sim",
-    pytest.param("mpi", marks=pytest.mark.nightly),
-    pytest.param("elastic", marks=pytest.mark.nightly),
+    "mpi",
+    "elastic",
 ]
 
 
@@ -52,7 +52,6 @@ def test_each_fault_is_named_with_its_line(backend):
     assert "not the mean; stop at the end of a round: the last one had 3 of its 4 steps" in output
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("strategy", "message"),
     [
@@ -97,7 +96,6 @@ STUDENT = """
 """
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("frozen", "check"), [("student", []), ("student.module[0]", []), ("student", ["--check"])]
 )

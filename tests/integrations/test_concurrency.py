@@ -32,7 +32,6 @@ TRAINING = """
 """
 
 
-@pytest.mark.nightly
 @pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "options",
@@ -122,7 +121,6 @@ def test_ranks_set_up_and_compute_at_once(tmp_path, monkeypatch, wrapper, reads_
     assert all(f"ticket {rank} {rank + 1}" in output for rank in range(3))
 
 
-@pytest.mark.nightly
 def test_a_skipped_barrier_names_the_missing_rank_and_the_line(tmp_path):
     script = """
         import torch.distributed as dist

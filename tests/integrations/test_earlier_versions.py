@@ -191,9 +191,9 @@ SCRIPT = """
 @pytest.mark.parametrize(
     ("ending", "loop"),
     [
-        pytest.param("stop", "range", marks=pytest.mark.nightly),
-        pytest.param("stop", "steps", marks=pytest.mark.nightly),
-        pytest.param("crash", "range", marks=pytest.mark.nightly),
+        ("stop", "range"),
+        ("stop", "steps"),
+        ("crash", "range"),
         ("crash", "steps"),
     ],
 )

@@ -19,9 +19,9 @@ DILOCO = "--strategy", "diloco:every=7"
     "name",
     [
         "plain",
-        pytest.param("with_accelerate", marks=pytest.mark.nightly),
-        pytest.param("with_trainer", marks=pytest.mark.nightly),
-        pytest.param("with_lightning", marks=pytest.mark.nightly),
+        "with_accelerate",
+        "with_trainer",
+        "with_lightning",
     ],
 )
 def test_allreduce_is_bitwise_identical_to_ddp_under_torchrun(name, tmp_path):
@@ -29,14 +29,12 @@ def test_allreduce_is_bitwise_identical_to_ddp_under_torchrun(name, tmp_path):
     assert ours == weights(f"{name}.py", tmp_path / "ddp")
 
 
-@pytest.mark.nightly
 def test_gossip_in_a_script_is_the_same_simulated_and_on_processes(tmp_path):
     simulated = weights("plain.py", tmp_path / "sim", "--strategy", "awc")
     assert simulated[0] != simulated[1]
     assert simulated == weights("plain.py", tmp_path / "mpi", "--strategy=awc", "--backend=mpi")
 
 
-@pytest.mark.nightly
 def test_trainer_exports_the_mean_and_resumes_a_simulated_round_on_processes(tmp_path):
     whole = weights("with_trainer.py", tmp_path / "a", *DILOCO, args=["--own"])
     assert whole[0] == whole[1]
@@ -54,7 +52,6 @@ def test_trainer_exports_the_mean_and_resumes_a_simulated_round_on_processes(tmp
     assert weights("with_trainer.py", tmp_path / "b", *DILOCO, "--backend=mpi", args=args) == whole
 
 
-@pytest.mark.nightly
 def test_lightning_exports_the_mean_and_resumes_a_simulated_round_on_processes(tmp_path):
     whole = weights("with_lightning.py", tmp_path / "a", *DILOCO, args=["--own"])
     assert whole[0] == whole[1]
@@ -71,7 +68,6 @@ def test_lightning_exports_the_mean_and_resumes_a_simulated_round_on_processes(t
     )
 
 
-@pytest.mark.nightly
 def test_simulated_programs_have_their_own_accumulation_state_and_a_warning(tmp_path):
     text = """
         import accelerate, torch
@@ -95,14 +91,12 @@ def test_simulated_programs_have_their_own_accumulation_state_and_a_warning(tmp_
     assert output.count("all 2 ranks got the same first batch") == 1
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("first", ["step", "backward"])
 def test_fsdp_workers_match_unsharded_ones(first):
     output = call(*DECTOOL, SCRIPTS / "sharded.py", "-n", 4, "--", first, preload=True)
     assert output.count("matches") == 5
 
 
-@pytest.mark.nightly
 def test_lightning_checkpoints_hold_the_mean_and_only_their_own_ranks_count(tmp_path):
     output = call(*DECTOOL, SCRIPTS / "lightning_checkpoints.py", "-n", 2, "--", tmp_path)
     assert output.count("resumed") == 2

@@ -87,7 +87,6 @@ json.dump(found, open("found.json", "w"))
 """
 
 
-@pytest.mark.nightly
 def test_the_switches_of_a_script_count_and_the_report_names_the_hardware(tmp_path):
     (tmp_path / "train.py").write_text(SWITCHES)
     gpu = "h100:jitter=0,launch=0s,host=1us,bandwidth=100GB/s,compute_efficiency=0.001"
@@ -103,7 +102,6 @@ def test_the_switches_of_a_script_count_and_the_report_names_the_hardware(tmp_pa
     assert re.search(r"compute +h100.*\n +network +infinitely fast", done.stdout)
 
 
-@pytest.mark.nightly
 def test_small_steps_take_the_time_of_the_host(tmp_path):
     (tmp_path / "train.py").write_text(SWITCHES)
     command = [sys.executable, "-m", "dectool", "run", "train.py", "-n1", "--gpu", "v100:jitter=0"]

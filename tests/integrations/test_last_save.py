@@ -95,7 +95,7 @@ def assert_equal(state, expected):
 
 @pytest.mark.parametrize(
     "backend",
-    ["sim", *(pytest.param(name, marks=pytest.mark.nightly) for name in ("mpi", "elastic"))],
+    ["sim", "mpi", "elastic"],
 )
 def test_each_way_to_save_gives_the_mean_and_other_files_stay(backend, tmp_path):
     output = run(tmp_path, EVERY_WAY, "--backend", backend)
@@ -158,7 +158,7 @@ EXPORTS = """
 """
 
 
-@pytest.mark.parametrize("backend", ["sim", pytest.param("mpi", marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("backend", ["sim", "mpi"])
 def test_an_export_keeps_one_model_and_gets_the_mean_beside_it(backend, tmp_path):
     output = run(tmp_path, EXPORTS, "--backend", backend)
     mean, own = find_mean(), load("rank0.pt")
@@ -180,7 +180,6 @@ def test_an_export_keeps_one_model_and_gets_the_mean_beside_it(backend, tmp_path
     assert_warns_only_of_best(output)
 
 
-@pytest.mark.nightly
 def test_files_with_the_common_model_get_no_warning(tmp_path):
     ending = """
     def train():
@@ -217,7 +216,6 @@ def test_weights_that_the_script_has_restored_stay(tmp_path):
     assert "with the mean" not in output
 
 
-@pytest.mark.nightly
 def test_a_mean_that_a_load_on_all_ranks_has_destroyed_is_not_claimed(tmp_path):
     ending = """
     if rank == 0:
@@ -261,7 +259,6 @@ def test_a_failing_save_leaves_the_file_and_the_run_intact(tmp_path):
     assert_equal(load("final.pt.mean.pt"), find_mean())
 
 
-@pytest.mark.nightly
 def test_an_average_that_is_in_flight_is_no_edit_of_the_script(tmp_path):
     ending = """
     if rank == 0:

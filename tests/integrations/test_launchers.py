@@ -52,7 +52,6 @@ def mpich():
         pytest.skip("torchrun needs MPICH")
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("launcher", ["python", "mpiexec", "torchrun", "sim", "mpi"])
 def test_init_joins_the_launcher(launcher, tmp_path, request):
     if launcher == "torchrun":
@@ -61,7 +60,6 @@ def test_init_joins_the_launcher(launcher, tmp_path, request):
     assert re.findall(r"mean (\S+)", output) == (["1.0"] if launcher == "python" else ["2.0"] * 2)
 
 
-@pytest.mark.nightly
 @pytest.mark.usefixtures("mpich")
 def test_init_joins_torchrun_without_a_fork(tmp_path, monkeypatch):
     monkeypatch.setitem(ENV, "DECTOOL_START_METHOD", "spawn")
@@ -90,7 +88,6 @@ def test_a_failing_rank_ends_the_job(launcher, how, tmp_path):
     assert not survivors(script)
 
 
-@pytest.mark.nightly
 def test_init_under_torchrun_waits_only_as_long_as_its_timeout(tmp_path):
     source = """
         import os, signal, dectool
@@ -100,7 +97,6 @@ def test_init_under_torchrun_waits_only_as_long_as_its_timeout(tmp_path):
     assert "not all 2 workers called dectool.init() within timeout=1 s" in output
 
 
-@pytest.mark.nightly
 def test_ctrl_c_ends_all_ranks_and_their_children(tmp_path):
     text = """
         import multiprocessing, threading, time
@@ -124,7 +120,6 @@ def test_ctrl_c_ends_all_ranks_and_their_children(tmp_path):
     assert not survivors(script)
 
 
-@pytest.mark.nightly
 @pytest.mark.usefixtures("mpich")
 def test_a_killed_worker_restarts_and_ends_with_the_same_weights(tmp_path):
     for name, step in (("whole", -1), ("killed", 6)):
@@ -143,7 +138,6 @@ def test_torch_distributed_gives_the_results_of_gloo_and_takes_virtual_time():
     assert float(re.search(r"(\S+) s of waiting", ours)[1]) > 15
 
 
-@pytest.mark.nightly
 def test_the_report_has_the_closed_form_times_and_warns_of_equal_batches(tmp_path):
     text = """
         import time, torch
@@ -178,7 +172,6 @@ def test_the_report_has_the_closed_form_times_and_warns_of_equal_batches(tmp_pat
     assert "all 2 ranks got the same first batch" in output
 
 
-@pytest.mark.nightly
 def test_a_script_has_its_arguments_and_its_unclosed_files_are_written(tmp_path):
     text = """
         import os, sys

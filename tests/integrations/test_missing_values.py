@@ -54,7 +54,6 @@ def test_a_gather_without_a_lost_rank_raises_and_is_named_before(tmp_path):
     assert "replays it" not in output
 
 
-@pytest.mark.nightly
 def test_a_sum_in_a_replay_raises_and_is_named_before(tmp_path):
     output = run(tmp_path, "        dist.all_reduce(x * 1)", RESTART, succeeds=False)
     assert output.count("line 10 needs the values of all ranks") == 1
@@ -62,7 +61,6 @@ def test_a_sum_in_a_replay_raises_and_is_named_before(tmp_path):
     assert "call model.register(name=...) with it on the DDP wrapper" in " ".join(output.split())
 
 
-@pytest.mark.nightly
 def test_a_sum_in_the_replay_of_a_sharded_model_names_its_way_to_register(tmp_path):
     script = SCRIPT.replace("nn.parallel.DistributedDataParallel", "distributed.fsdp.fully_shard")
     script = script.replace("import torch,", "import torch, torch.distributed.fsdp,")
@@ -75,7 +73,6 @@ def test_a_sum_in_the_replay_of_a_sharded_model_names_its_way_to_register(tmp_pa
     assert "DDP" not in output
 
 
-@pytest.mark.nightly
 def test_the_collectives_of_a_framework_survive_a_restart(tmp_path):
     body = """        from accelerate import Accelerator
         accelerator = Accelerator(cpu=True)

@@ -7,19 +7,18 @@ import pytest
 from tests.integrations.launch import DECTOOL, SCRIPTS, call, written
 
 pytestmark = pytest.mark.slow
-nightly = pytest.mark.nightly
 
 
 @pytest.mark.parametrize(
     ("strategy", "period", "per_worker", "backend"),
     [
         ("local_sgd:every=3", 3, 2, "sim"),
-        pytest.param("local_sgd:every=3", 3, 1, "sim", marks=nightly),
-        pytest.param("allreduce", 1, 1, "sim", marks=nightly),
-        pytest.param("allreduce:compressor=identity", 1, 2, "sim", marks=nightly),
-        pytest.param("local_sgd:every=3", 3, 2, "mpi", marks=[nightly, pytest.mark.processes]),
-        pytest.param("ddp", 1, 1, "mpi", marks=[nightly, pytest.mark.processes]),
-        pytest.param("allreduce", 1, 1, "elastic", marks=[nightly, pytest.mark.processes]),
+        ("local_sgd:every=3", 3, 1, "sim"),
+        ("allreduce", 1, 1, "sim"),
+        ("allreduce:compressor=identity", 1, 2, "sim"),
+        pytest.param("local_sgd:every=3", 3, 2, "mpi", marks=pytest.mark.processes),
+        pytest.param("ddp", 1, 1, "mpi", marks=pytest.mark.processes),
+        pytest.param("allreduce", 1, 1, "elastic", marks=pytest.mark.processes),
     ],
 )
 def test_every_kind_of_update_trains_as_the_reference(
@@ -106,7 +105,6 @@ def test_what_cannot_stay_within_a_worker_is_refused(parts, words, tmp_path, mon
     assert words in run(tmp_path, succeeds=False, **parts)
 
 
-@nightly
 @pytest.mark.parametrize("comment", ["", "# dectool: metric"])
 def test_a_large_tensor_beside_a_wrapper_is_doubted_unless_declared(comment, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -114,7 +112,6 @@ def test_a_large_tensor_beside_a_wrapper_is_doubted_unless_declared(comment, tmp
     assert ("line 20 sends a tensor as large as the largest parameter" in output) != bool(comment)
 
 
-@nightly
 def test_the_report_counts_what_crosses_workers_and_each_pass_once(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     output = run(

@@ -68,7 +68,6 @@ def test_it_trains_as_the_simulator_does_and_is_reported(tmp_path, monkeypatch):
     assert report.bytes // (2 * NBYTES) == STEPS
 
 
-@pytest.mark.nightly
 def test_a_script_that_imports_dectool_keeps_its_wrapper(tmp_path):
     pytest.importorskip("mpi4py")
     script = SCRIPT.replace("import torch\n", "import torch, dectool\n")

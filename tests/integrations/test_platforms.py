@@ -74,7 +74,7 @@ PROGRAMS = """
 """
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.usefixtures("without_linux")
 def test_programs_run_without_linux_and_too_many_ranks_are_refused(tmp_path):
     output = call(sys.executable, written(tmp_path, PROGRAMS), succeeds=False)
@@ -131,7 +131,7 @@ LOADING = """
 """
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.usefixtures("without_linux")
 def test_a_study_of_a_script_with_loader_workers_runs_without_linux(tmp_path):
     written(tmp_path, LOADING)
@@ -159,7 +159,7 @@ CHILDREN = """
 """
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("backend", ["sim", "mpi", "elastic"])
 def test_children_fork_by_default_and_never_run_an_unguarded_script(backend, site, tmp_path):

@@ -17,13 +17,12 @@ def run(folder, *options, args=()):
     return sorted(re.findall(r"rank \d ends at (\S+), differs: (True|False)", output))
 
 
-@pytest.mark.parametrize("args", [[], pytest.param(["--compile"], marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("args", [[], ["--compile"]])
 def test_it_trains_and_resumes_as_the_class_does(tmp_path, args):
     ends = run(tmp_path, "--strategy=diloco:every=3", args=args)
     assert [differs for _, differs in ends] == ["True", "True"]  # a step after the second round
 
 
-@pytest.mark.nightly
 @pytest.mark.processes
 @pytest.mark.parametrize("options", [["--strategy=allreduce"], ["--strategy=ddp", "--backend=mpi"]])
 def test_an_average_of_the_gradients_equals_pytorchs(tmp_path, options):

@@ -61,8 +61,8 @@ def test_dry_steps_are_no_level_to_rise_from_and_steps_keep_their_numbers():
     ("lr", "mode", "warns"),
     [
         (2, "scaled", True),
-        pytest.param(0.7, "scaled", False, marks=pytest.mark.nightly),
-        pytest.param(0.7, "adversarial", False, marks=pytest.mark.nightly),
+        (0.7, "scaled", False),
+        (0.7, "adversarial", False),
     ],
 )
 def test_a_run_names_the_outer_learning_rate(tmp_path, lr, mode, warns):

@@ -63,7 +63,6 @@ def test_a_safe_script_is_stopped_and_changes_no_file(check, tmp_path, monkeypat
     assert lines[8:] == ["The script is safe."]
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("args", ["fsdp2", "fsdp2 half", "fsdp1 closure", "fsdp1-views"])
 def test_differently_sharded_runs_agree(check, args):
     answer = check(args, *SHARDED, "--strategy", "diloco:every=3", "--json", status=0)
@@ -72,7 +71,6 @@ def test_differently_sharded_runs_agree(check, args):
     assert answer["distance"] < (0.1 if "half" in args else 1e-4)
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("wrapper", ["fsdp2", "fsdp1-views"])
 def test_a_norm_summed_over_the_world_is_unsafe_under_adam(check, wrapper):
     answer = check(f"{wrapper} clip", *SHARDED, "--json", status=1)
@@ -80,7 +78,6 @@ def test_a_norm_summed_over_the_world_is_unsafe_under_adam(check, wrapper):
     assert f"gradients of step 1 differ by {1 - 2**-0.5:.0%}" in answer["faults"][0]
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("feature", "verdict", "reason"),
     [

@@ -59,7 +59,7 @@ def count_trainings(comparison):
     return len({run.directory for run in comparison})
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("timer", ["passes", "operators", "calibrated"])
 @pytest.mark.parametrize("part", range(PARTS))
@@ -110,7 +110,7 @@ def test_a_script_that_stops_by_the_clock_is_not_timed_again(tmp_path, monkeypat
     assert re.search(reason, str(comparison.about["assumptions"]))
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("reason", "options"),
     [
@@ -134,7 +134,7 @@ def test_a_script_trains_again_and_the_study_says_why(reason, options, tmp_path,
     assert re.search(f"Trained again.* since .*{reason}", str(comparison.about["assumptions"]))
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_a_break_even_bandwidth_states_its_assumption(tmp_path, monkeypatch):
     strategies = ["localsgd:3", "ddp"]
     options = {"networks": [LINKS["slow"]], "target": 0.085}
@@ -143,7 +143,7 @@ def test_a_break_even_bandwidth_states_its_assumption(tmp_path, monkeypatch):
     assert "assuming that the runs stay the same, although script.py:22 reads the clock" in report
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_measured_times_are_replayed_as_they_were_logged(tmp_path, monkeypatch):
     same = {"first": LINKS["slow"], "second": LINKS["slow"]}
     first, second = study_on_links(tmp_path, monkeypatch, networks=same, computes=[None])
@@ -203,7 +203,7 @@ def test_any_other_use_of_a_time_may_act_on_it():
     assert find_patterns("t = now()", is_main=False) is None  # another file may import it
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_the_clock_of_a_library_repeats_runs_but_stays_out_of_the_verdict(tmp_path, monkeypatch):
     more = "__import__('email.utils').utils.formatdate()"
     comparison = study_on_links(tmp_path, monkeypatch, more)

@@ -68,7 +68,7 @@ def test_a_study_moves_with_its_project_and_says_why_it_repeats_a_run(project, m
     assert "1 stored run is repeated: data/start.txt has changed" in study()
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_a_script_has_its_curves_and_its_own_files(project):
     def study(metric=(r"val loss (\S+)", r"drawn (\S+)"), seeds=2):
         link = {"network": sim.AlphaBeta(bandwidth=4096), "compute": sim.Constant(0.25)}
@@ -110,7 +110,7 @@ def test_a_script_has_its_curves_and_its_own_files(project):
     assert study(seeds=1).runs[0].records["val_loss"][2] == pytest.approx(16)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_runs_share_one_import_and_equal_those_in_new_interpreters(project, tmp_path, monkeypatch):
     def study(**how):
         link = {"network": sim.AlphaBeta(bandwidth=4096), "compute": sim.Constant(0.25)}
@@ -133,7 +133,6 @@ def test_runs_share_one_import_and_equal_those_in_new_interpreters(project, tmp_
 
 @pytest.mark.slow
 @pytest.mark.processes
-@pytest.mark.nightly
 def test_the_command_runs_a_study_in_simulation_and_for_real(project):
     pytest.importorskip("mpi4py")
     line = "compare script.py -n 2 --seeds 1 --strategy ddp --backend sim --backend mpi -o study"

@@ -30,7 +30,7 @@ def test_a_script_sees_a_gpu():
     assert output.count("as on a GPU") == 2
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_every_public_name_of_pytorch_is_served_or_excluded():
     output = call(*DECTOOL, SCRIPTS / "public_api.py", "-n", 2, "--cuda-is-cpu")
     assert output.count("unknown names: []") == 2, output
@@ -51,7 +51,7 @@ def test_every_clock_shows_the_closed_form_times():
     assert output.count("on time") == 2
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_measured_work_is_charged_without_a_backward_pass(tmp_path, capsys):
     text = """
         import multiprocessing, time, dectool
@@ -121,7 +121,7 @@ def test_a_module_that_spawns_its_workers_returns_a_report(tmp_path, capsys):
     assert "rank 0 saved its own model after step 3 (package/script.py, line 15)" in saved
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("option", "wrapped", "message"),
     [
@@ -143,7 +143,7 @@ def test_ranks_that_train_alone_are_stopped_early(option, wrapped, message, tmp_
     assert output.count("took a step") == 4  # rank 0 never waits, so rank 1 has not begun
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_local_steps_may_precede_the_wrapper(tmp_path):
     text = """
         import torch
@@ -280,7 +280,7 @@ FAULTY = """
 """
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_a_script_survives_a_restart_with_its_own_collectives(tmp_path):
     command = [*DECTOOL, written(tmp_path, FAULTY), "-n", 3, "--compute", "constant:1"]
     command += ["--missing", "self", "--fault", "crash:0,at=2.5,restart_after=3"]
@@ -310,7 +310,7 @@ STEPPING = """
 """
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_faults_at_a_step_of_a_script(tmp_path):
     command = [*DECTOOL, written(tmp_path, STEPPING), "-n", 2, "--compute", "constant:1"]
     slow = call(

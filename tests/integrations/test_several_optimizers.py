@@ -26,9 +26,9 @@ PHASES = """
     ("order", "losses"),
     [
         ("AAabb", [1, 2, 4, 8, 16]),
-        pytest.param("ababab", [3, 12, 48], marks=pytest.mark.nightly),
-        pytest.param("aababab", [1, 6, 24, 96], marks=pytest.mark.nightly),
-        pytest.param("aabcbc", [1, 2, 12, 48], marks=pytest.mark.nightly),
+        ("ababab", [3, 12, 48]),
+        ("aababab", [1, 6, 24, 96]),
+        ("aabcbc", [1, 2, 12, 48]),
     ],
 )
 def test_only_optimizers_that_take_turns_share_a_step(tmp_path, order, losses):
@@ -54,7 +54,6 @@ GAN = """
 """
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("sharded", "backend"),
     [("inputs", "sim"), ("targets", "sim"), ("none", "sim"), ("inputs", "mpi"), ("none", "mpi")],

@@ -66,7 +66,6 @@ def test_a_strategy_is_refused_if_all_ranks_happen_to_form_one_worker(tmp_path):
     assert "pass --ranks-per-worker 2 to train as one worker" in " ".join(output.split())
 
 
-@pytest.mark.nightly
 def test_streaming_diloco_reads_and_writes_the_shards_within_a_round(tmp_path):
     options = "-n", 4, "--ranks-per-node", 2
     strategy = "streaming_diloco:every=8,fragments=2,delay=2"
@@ -80,7 +79,6 @@ def train_on_shards(folder, interface, names):
     assert set(re.findall(r"(\S+): passed", output)) == set(names)
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("interface", "names"),
     [
@@ -94,14 +92,12 @@ def test_shards_train_and_resume_as_the_model_or_its_pieces_do(tmp_path, interfa
     train_on_shards(tmp_path, interface, names.split())
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("part", range(8))
 @pytest.mark.parametrize("interface", ["script", "optimizer", "fsdp1"])
 def test_every_strategy_on_shards(tmp_path, interface, part):
     train_on_shards(tmp_path, interface, [*CASES][part::8])
 
 
-@pytest.mark.nightly
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "strategy",
@@ -129,7 +125,6 @@ def test_either_worker_loses_a_process_and_rejoins(tmp_path, monkeypatch, strate
             assert torch.equal(found[1], weights)
 
 
-@pytest.mark.nightly
 def test_a_check_of_the_replicas_is_explained(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     text = """

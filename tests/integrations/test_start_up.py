@@ -69,7 +69,6 @@ def test_a_script_without_an_optimizer_imports_neither(tmp_path):
     assert run(tmp_path, LIST_AT_EXIT + WITHOUT_TRAINING).count("imported: []") == 2
 
 
-@pytest.mark.nightly
 def test_the_checks_follow_a_strategy_that_is_imported_late(tmp_path):
     output = " ".join(run(tmp_path, LATE_IMPORT).split())
     assert "3 steps" in output

@@ -26,7 +26,7 @@ def run(tmp_path):
 
 
 def on_processes(backend):
-    return pytest.param(backend, marks=[pytest.mark.processes, pytest.mark.nightly])
+    return pytest.param(backend, marks=pytest.mark.processes)
 
 
 @pytest.mark.parametrize("backend", ["sim", on_processes("mpi"), on_processes("elastic")])
@@ -55,32 +55,27 @@ def test_gossip_behind_a_slow_rank_is_no_deadlock(run, backend):
 
 
 @pytest.mark.processes
-@pytest.mark.nightly
 def test_between_nodes_the_proof_covers_the_progress_thread(run, monkeypatch):
     monkeypatch.setitem(ENV, "MPIR_CVAR_NOLOCAL", "1")  # MPICH then sees a node for each rank
     output = run("mpi", ROUNDS, words=["logs"])
     assert "rank 1 has taken 7 optimizer steps and rank 0 has taken 8" in output
 
 
-@pytest.mark.nightly
 def test_workers_of_a_sharded_model(run):
     output = run("sim", ROUNDS, "--ranks-per-worker=1", words=["fsdp", "logs", "before-backward"])
     assert "rank 1 has taken 7 optimizer steps and rank 0 has taken 8" in output
 
 
-@pytest.mark.nightly
 def test_a_round_in_flight_that_one_rank_never_begins(run):
     output = run("sim", "--strategy=eager_diloco:every=4")
     assert "rank 1 has ended the script before a round of" in output
     assert "rank 1 has taken 11 optimizer steps and rank 0 has taken 12" in output
 
 
-@pytest.mark.nightly
 def test_a_run_whose_rounds_all_complete_warns(run):
     output = run("sim", ROUNDS, words=["longer"], succeeds=True)
     assert "Warning: rank 1 has taken 13 optimizer steps and rank 0 has taken 14" in output
 
 
-@pytest.mark.nightly
 def test_an_asynchronous_strategy_allows_any_counts(run):
     assert "has taken" not in run("sim", "--strategy=adpsgd", succeeds=True)

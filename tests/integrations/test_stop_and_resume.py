@@ -56,7 +56,6 @@ def check_resumes(folder, options, signals):
         assert (folder / "stopped" / file.name).read_text() == file.read_text(), file.name
 
 
-@pytest.mark.nightly
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("strategy", ["diloco:every=5", "sparse_loco:every=5,keep=2"])
 def test_fsdp_continues_in_the_middle_of_a_round(tmp_path, strategy):
@@ -64,7 +63,6 @@ def test_fsdp_continues_in_the_middle_of_a_round(tmp_path, strategy):
     check_resumes(tmp_path, options, [signal.SIGINT])
 
 
-@pytest.mark.nightly
 @pytest.mark.timed  # a step and the save of 2 GB must fit in the default shutdown_timeout
 @pytest.mark.timeout(1200)
 def test_a_state_of_1_gb_with_steps_of_7_s_survives_each_signal(tmp_path):

@@ -126,19 +126,15 @@ def list_notes(directory: Path) -> set[str]:
     return {path.name for path in directory.iterdir()} - {"started"}
 
 
-def nightly(*values: object) -> object:
-    return pytest.param(*values, marks=pytest.mark.nightly)
-
-
 @pytest.mark.parametrize(
     ("options", "number", "status"),
     [
         ("", signal.SIGINT, 130),
-        nightly("--strategy allreduce", signal.SIGTERM, -signal.SIGTERM),
-        nightly("--backend mpi", signal.SIGUSR2, -signal.SIGTERM),
-        nightly("--backend mpi --strategy ddp", signal.SIGINT, 130),
-        nightly("--backend elastic --missing error", signal.SIGINT, 130),
-        nightly("run_script", signal.SIGUSR1, -signal.SIGTERM),
+        ("--strategy allreduce", signal.SIGTERM, -signal.SIGTERM),
+        ("--backend mpi", signal.SIGUSR2, -signal.SIGTERM),
+        ("--backend mpi --strategy ddp", signal.SIGINT, 130),
+        ("--backend elastic --missing error", signal.SIGINT, 130),
+        ("run_script", signal.SIGUSR1, -signal.SIGTERM),
     ],
 )
 def test_a_script_unwinds_with_equal_weights(options, number, status, tmp_path):
@@ -160,7 +156,7 @@ def test_a_script_unwinds_with_equal_weights(options, number, status, tmp_path):
     assert rest == (["communicated"] if options.endswith("ddp") else [])
 
 
-@pytest.mark.parametrize("backend", ["sim-processes", nightly("mpi"), nightly("elastic")])
+@pytest.mark.parametrize("backend", ["sim-processes", "mpi", "elastic"])
 def test_a_program_stops_at_its_next_communication(backend, tmp_path):
     job = start(tmp_path, "-c", PROGRAM, backend, "loops")
     job.terminate()
@@ -168,8 +164,8 @@ def test_a_program_stops_at_its_next_communication(backend, tmp_path):
     assert list_notes(tmp_path) == {"finally-0", "finally-1"}
 
 
-@pytest.mark.parametrize("backend", ["sim-processes", nightly("mpi"), nightly("elastic")])
-@pytest.mark.parametrize("handler", ["SIG_DFL", nightly("SIG_IGN")])
+@pytest.mark.parametrize("backend", ["sim-processes", "mpi", "elastic"])
+@pytest.mark.parametrize("handler", ["SIG_DFL", "SIG_IGN"])
 def test_a_closed_terminal_stops_a_program_except_under_nohup(handler, backend, tmp_path):
     program = f"import signal; signal.signal(signal.SIGHUP, signal.{handler})\n{PROGRAM}"
     job = start(tmp_path, "-c", program, backend, "loops")
@@ -191,7 +187,6 @@ def test_a_rank_that_waits_for_a_stopped_one_stops_too(backend, tmp_path):
     assert list_notes(tmp_path) == {"finally-0", "finally-1"}
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("backend", ["sim-processes", "mpi", "elastic"])
 def test_a_programs_handler_decides_on_a_warning(backend, tmp_path):
     job = start(tmp_path, "-c", PROGRAM, backend, "handles")
@@ -200,7 +195,6 @@ def test_a_programs_handler_decides_on_a_warning(backend, tmp_path):
     assert list_notes(tmp_path) == {"finally-0", "finally-1", "warned-0", "warned-1"}
 
 
-@pytest.mark.nightly
 def test_the_deadline_kills(tmp_path):
     job = start(tmp_path, "-c", PROGRAM, "impatient", "stuck")
     job.terminate()
@@ -208,7 +202,6 @@ def test_the_deadline_kills(tmp_path):
     assert finish(job) == (-signal.SIGTERM, STOPPING.replace("30", "0.2") + killing)
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("backend", ["sim-processes", "mpi", "elastic"])
 def test_a_second_ctrl_c_kills(backend, tmp_path):
     job = start(tmp_path, "-c", PROGRAM, backend, "stuck")
@@ -230,7 +223,6 @@ dist.barrier(group)
 """
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize(("backend", "which"), [("mpi", "group"), ("elastic", "world")])
 def test_the_timeout_of_a_process_group_applies(backend, which, tmp_path):
     (tmp_path / "late.py").write_text(LATE)

@@ -52,7 +52,7 @@ def test_workers_on_mpi_get_the_arguments_of_each_spawn(tmp_path):
             assert f"worker {rank} of 0: {size}\n" in output
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("backend", ["sim", "mpi"])
 def test_workers_share_the_tensors_and_queues_of_their_parent(tmp_path, backend):
@@ -73,7 +73,7 @@ def test_workers_share_the_tensors_and_queues_of_their_parent(tmp_path, backend)
     assert "[1.0, 2.0] [1.0, 2.0] [1, 2]" in output
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("backend", ["sim", "mpi"])
 def test_queues_of_the_default_context_deliver_to_workers_and_to_their_parent(tmp_path, backend):

@@ -103,7 +103,6 @@ def test_each_run_changes_its_own_view_and_shares_only_its_downloads(home):
         assert (saved / "new.log").read_text() == "trained\n"
 
 
-@pytest.mark.nightly
 def test_a_new_interpreter_and_a_tokenizer_write_to_the_overlay(home):
     pytest.importorskip("tokenizers")
     after = """
@@ -143,7 +142,6 @@ def test_native_writers_of_pytorch_and_a_pickled_log_go_to_the_overlay(home):
     assert saved.load_text("notes", "text") == "trained"
 
 
-@pytest.mark.nightly
 def test_the_mean_is_saved_in_the_overlay(home):
     after = """
     print(net.weight.item())
@@ -194,7 +192,6 @@ def test_a_run_has_its_own_copy_of_each_database(home):
     assert not (home / "new.db").exists()
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize(
     "search", ["glob.glob('../home/epoch9*')", "pathlib.Path(home).rglob('epoch9*.pt')"]
 )

@@ -29,9 +29,7 @@ def check_threads(folder, output):
     assert [*map(int, saved.values())] == [0, 1, 2]
 
 
-@pytest.mark.parametrize(
-    "strategy", [["--strategy=diloco:every=4"], pytest.param([], marks=pytest.mark.nightly)]
-)
+@pytest.mark.parametrize("strategy", [["--strategy=diloco:every=4"], []])
 def test_the_report_is_that_of_a_run_without_threads(tmp_path, monkeypatch, strategy):
     monkeypatch.setitem(launch.ENV, "DECTOOL_CORES", "1")  # a waiting rank must give up its core
     output = run(tmp_path, *SIMULATED, *strategy)
@@ -42,14 +40,12 @@ def test_the_report_is_that_of_a_run_without_threads(tmp_path, monkeypatch, stra
     assert report.findall(output) == report.findall(expected)
 
 
-@pytest.mark.nightly
 @pytest.mark.processes
 @pytest.mark.parametrize("backend", ["mpi", "elastic"])
 def test_real_ranks_serve_threads(tmp_path, backend):
     check_threads(tmp_path, run(tmp_path, f"--backend={backend}", "--strategy=diloco:every=4"))
 
 
-@pytest.mark.nightly
 def test_a_simulation_that_loses_ranks_refuses_them(tmp_path):
     faults = "--strategy=allreduce", "--missing=self", "--fault=crash:2,at=100"
     output = run(tmp_path, *SIMULATED, *faults, succeeds=False)

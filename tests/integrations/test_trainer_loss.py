@@ -86,7 +86,6 @@ def test_only_a_loss_that_ignores_the_count_gets_advice(tmp_path):
     assert "average_tokens_across_devices=False" in line
 
 
-@pytest.mark.nightly
 def test_a_watched_loss_keeps_the_bits_of_torchrun(tmp_path):
     names = [name for name in [*RIGHT, *SCALED, "compiled"] if not name.startswith("own")]
     ours = tmp_path / "ours"
@@ -96,13 +95,11 @@ def test_a_watched_loss_keeps_the_bits_of_torchrun(tmp_path):
     assert read(ours)["advised"] == [name for name in SCALED if name in names]
 
 
-@pytest.mark.nightly
 def test_one_rank_gets_no_advice(tmp_path):
     output = call(*DECTOOL, KINDS, "-n", 1, "--strategy=allreduce", "--", tmp_path, "ignored")
     assert ADVICE not in output
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("launcher", ["dectool", "mpiexec"])
 def test_our_trainer_gives_the_advice_once(launcher, tmp_path):
     command = [*DECTOOL, KINDS, "-n", 2, "--"]
@@ -112,7 +109,6 @@ def test_our_trainer_gives_the_advice_once(launcher, tmp_path):
     assert call(*command, tmp_path, "own").count(ADVICE) == 1
 
 
-@pytest.mark.nightly
 def test_the_advice_does_not_fail_a_check(tmp_path):
     script = written(tmp_path, TRAIN)
     output = call(*DECTOOL, script, "-n", 2, "--strategy=localsgd:2", "--check")
@@ -125,7 +121,6 @@ def test_a_study_finds_a_factor_from_the_first_losses_alone(tmp_path):
     assert "Cannot tell: the losses have different scales" in output
 
 
-@pytest.mark.nightly
 def test_a_study_gives_no_verdict_also_from_stored_runs(tmp_path):
     for _ in range(2):
         output, comparison = study(tmp_path)
@@ -135,7 +130,6 @@ def test_a_study_gives_no_verdict_also_from_stored_runs(tmp_path):
         assert "better" not in output.replace("lower is better", "")
 
 
-@pytest.mark.nightly
 def test_the_setting_restores_the_comparison(tmp_path):
     output, comparison = study(tmp_path, "--true-loss")
     assert "loss_scales" not in comparison.about

@@ -84,7 +84,7 @@ def check(cluster: dectool.Cluster, names: list[str], size: int | None = None) -
     assert (got.messages, got.bytes) == (expected.messages, expected.bytes)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_numpy_arrays(cluster: dectool.Cluster) -> None:
     check(cluster, [name for name in ARRAYS if "torch" not in name and name != "bfloat16"])
 
@@ -99,13 +99,13 @@ def test_numpy_bfloat16(cluster: dectool.Cluster) -> None:
     check(cluster, ["bfloat16"])
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_data_in_many_pieces(cluster: dectool.Cluster) -> None:
     check(cluster, ["large", "many"], size=1 << 20)
     check(cluster, ["many"], size=1000)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_ten_runs_are_equal(cluster: dectool.Cluster) -> None:
     def repeated(comm: Any) -> Any:
         x = comm.rng("start").normal(size=1000)

@@ -87,14 +87,14 @@ def test_two_ranks_need_no_batch_system(
     assert _allocations.starts_here(2)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_ranks_start_where_srun_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
     give(monkeypatch, {**THREE_NODES, "PMIX_RANK": "0"})
     result = dectool.run(lambda comm: os.environ["SLURM_JOB_ID"], 2, backend="mpi")
     assert list(result.values) == ["77", "77"]
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_srun_is_not_called_for_this_node(srun: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """From a shell that it opened, it would wait for the end of that shell."""
     shell = {**THREE_NODES, **STEP, "PMI_RANK": "0", "PMI_SIZE": "1", "PMIX_SERVER_URI2": "gone"}
@@ -209,7 +209,7 @@ def test_each_launcher_is_told_hosts_in_its_words(
     assert f" {other} " not in words
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_what_mpiexec_says_is_shown_while_one_waits(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:

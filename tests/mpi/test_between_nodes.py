@@ -81,7 +81,6 @@ def test_collectives_have_the_bits_of_sim(n: int, cluster: dectool.Cluster) -> N
     assert (got.messages, got.bytes) == (expected.messages, expected.bytes)
 
 
-@pytest.mark.nightly
 def test_other_messages_pass_while_a_large_one_leaves(cluster: dectool.Cluster) -> None:
     """All packets of a message must arrive before the next message to the same rank."""
 

@@ -43,7 +43,6 @@ def leaves_work(comm: Any, folder: Path) -> None:
     threading.Thread(target=later).start()
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("fails", [False, True], ids=["returns", "fails"])
 def test_ranks_leave_as_python_programs_leave(
     fails: bool, tmp_path: Path, capfd: pytest.CaptureFixture[str]
@@ -80,7 +79,6 @@ def next_communicator(comm: Any) -> int:
     return number
 
 
-@pytest.mark.nightly
 def test_runs_that_fail_free_their_communicators() -> None:
     """MPICH has 2,048 of them."""
     numbers = set()
@@ -124,7 +122,6 @@ def test_no_piece_is_larger_than_messages_may_be(monkeypatch: pytest.MonkeyPatch
         assert b"".join(pieces) == data
 
 
-@pytest.mark.nightly
 def test_ranks_that_are_bound_have_the_cores_of_all_together() -> None:
     """Each sees one core, and there are as many as ranks: nobody waits for another's."""
 
@@ -141,7 +138,6 @@ def test_ranks_that_are_bound_have_the_cores_of_all_together() -> None:
         assert cluster.run(crowded, 3).values == [(1, True)] * 3
 
 
-@pytest.mark.nightly
 def test_a_job_is_not_copied_for_each_rank() -> None:
     """On rank 0, which sends it to 7 others."""
 

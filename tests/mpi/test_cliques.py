@@ -83,7 +83,6 @@ def test_cliques_and_no_others_average_in_their_arrays(cluster, case):
     assert compared(cluster, graphs) == counts
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("fails", ["SharedMemory", "attach"])
 def test_all_send_messages_if_one_cannot_share_memory(cluster, fails):
     assert compared(cluster, [topology.complete(3)], fails) == [0, 0, 0]

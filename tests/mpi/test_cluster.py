@@ -33,7 +33,6 @@ def average(comm: Any, seed: int) -> float:
     return float(x[0])
 
 
-@pytest.mark.nightly
 def test_runs_of_several_threads_wait_for_each_other(cluster: dectool.Cluster) -> None:
     """Each gets its own result or its own error, whichever thread came first."""
 
@@ -51,7 +50,6 @@ def test_runs_of_several_threads_wait_for_each_other(cluster: dectool.Cluster) -
     assert found == [f"seed {k}" if k % 4 == 3 else pytest.approx(k + 1.0) for k in range(12)]
 
 
-@pytest.mark.nightly
 def test_the_end_of_the_block_waits_for_the_run_under_way() -> None:
     found: list[Any] = []
     began = threading.Event()
@@ -137,7 +135,6 @@ def test_a_run_within_a_run_is_refused(
         cluster.run(lambda comm: print("hello"), 2)
 
 
-@pytest.mark.nightly
 def test_threads_under_mpiexec_are_refused(tmp_path: Path) -> None:
     script = tmp_path / "threads.py"
     script.write_text(

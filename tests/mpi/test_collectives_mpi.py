@@ -308,7 +308,6 @@ def test_roots_that_differ_are_found(cluster: dectool.Cluster) -> None:
         cluster.run(lambda comm: comm.broadcast(np.ones(3), comm.rank % 2), 4, timeout=1.0)
 
 
-@pytest.mark.nightly
 @pytest.mark.timed
 def test_a_rank_that_never_comes_is_reported(
     cluster: dectool.Cluster, capfd: pytest.CaptureFixture[str]
@@ -330,7 +329,6 @@ def test_a_rank_that_never_comes_is_reported(
     assert "rank 0 waits in allreduce(mean, recursive_doubling)" in capfd.readouterr().err
 
 
-@pytest.mark.nightly
 @pytest.mark.timed
 def test_a_rank_that_has_returned_is_found_at_once(cluster: dectool.Cluster) -> None:
     def program(comm: Any) -> None:

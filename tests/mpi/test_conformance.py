@@ -30,7 +30,6 @@ def test_random_programs_have_the_bits_of_sim(first: int, cluster: dectool.Clust
     check_random_programs(ClusterRunner(cluster, timeout=30.0), SIM, examples=20, first=first)
 
 
-@pytest.mark.nightly
 @pytest.mark.timed
 def test_random_programs_find_memory_that_is_used_again(cluster: dectool.Cluster) -> None:
     """A rank that maps memory by its numbers, without a look at its mark, reads that of others."""

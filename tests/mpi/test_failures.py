@@ -83,7 +83,6 @@ def test_an_exception_is_raised_with_its_rank_and_traceback(cluster: dectool.Clu
     assert still_works(cluster)
 
 
-@pytest.mark.nightly
 def test_the_lowest_rank_that_failed_by_itself_is_named(cluster: dectool.Cluster) -> None:
     def program(comm: Any) -> None:
         if comm.rank == 0:
@@ -132,7 +131,6 @@ def test_a_killed_rank_is_named(cluster: dectool.Cluster) -> None:
     assert still_works(cluster)
 
 
-@pytest.mark.nightly
 @pytest.mark.timed
 @pytest.mark.parametrize(
     ("leave", "words"),
@@ -155,7 +153,6 @@ def test_leaving_is_an_error(
     assert still_works(cluster)
 
 
-@pytest.mark.nightly
 @pytest.mark.timed
 def test_ranks_that_wait_for_each_other_are_reported_and_then_an_error(
     cluster: dectool.Cluster, capfd: pytest.CaptureFixture[str]
@@ -195,7 +192,6 @@ def test_a_message_that_a_returned_rank_never_sent_is_found_at_once(
     assert still_works(cluster)
 
 
-@pytest.mark.nightly
 @pytest.mark.timed
 def test_a_sender_that_sleeps_does_not_hide_the_deadlock(cluster: dectool.Cluster) -> None:
     """A large message is under way from a rank that does not go on."""
@@ -237,7 +233,6 @@ class Unreadable:
         return int, ("no number",)
 
 
-@pytest.mark.nightly
 def test_what_cannot_be_read_is_named(cluster: dectool.Cluster) -> None:
     with pytest.raises(ValueError, match="no number") as caught:
         cluster.run(lambda comm, x: comm.rank, 3, args=(Unreadable(),))
@@ -338,7 +333,6 @@ SCRIPT = """
 """
 
 
-@pytest.mark.nightly
 @pytest.mark.timed
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL], ids=["Ctrl-C", "SIGKILL"])
 @pytest.mark.parametrize("floods", [False, True], ids=["sleeps", "prints"])

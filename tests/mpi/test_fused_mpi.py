@@ -90,7 +90,6 @@ def in_place(comm: Any, dtype: str, size: int) -> bool:
     return expected == other == comm.neighbor_allreduce(x, out=x)[0].flat.tobytes()
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("graph", [topology.ring(4), topology.complete(4), topology.star(4)])
 def test_averages_in_place(graph: topology.Topology, cluster: dectool.Cluster) -> None:
     for dtype, size in (("f4", 1), ("f8", 5000), ("f4", 700_001), ("f2", 100_000)):

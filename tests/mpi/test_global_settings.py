@@ -74,7 +74,6 @@ def test_a_cluster_follows_the_environment(
     assert cluster.run(program, 3).values == [(None, devices)] * 3
 
 
-@pytest.mark.nightly
 def test_a_module_keeps_what_it_has_read_from_an_earlier_environment(
     load: Load, cluster: dectool.Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -23,7 +23,6 @@ def checked(result):
         value["x"] += 1.0  # it is the caller's own
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("way", ["memory", "pipes"])
 def test_large_values_come_home(monkeypatch, way):
     found = []

@@ -94,7 +94,6 @@ def test_a_cluster_keeps_a_block_that_is_not_full_and_runs_again(caller):
         assert dectool.solve(Pressing(), PROBLEM, steps=2, backend=cluster).step == 2
 
 
-@pytest.mark.nightly
 def test_the_iterates_are_those_of_the_last_record_despite_a_later_save(caller, tmp_path):
     options = {"steps": ENDLESS, "record_every": 1000, "checkpoint": tmp_path / "run.npz"}
     with pytest.raises(KeyboardInterrupt) as caught:
@@ -106,7 +105,6 @@ def test_the_iterates_are_those_of_the_last_record_despite_a_later_save(caller, 
     assert not caught.value.history.x.any()
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("steps", [1000, ENDLESS], ids=["at the end", "in a pause"])
 def test_an_interrupt_does_not_wait_for_the_slow_metrics_of_a_block(steps, caller):
     calls = []
@@ -122,7 +120,6 @@ def test_an_interrupt_does_not_wait_for_the_slow_metrics_of_a_block(steps, calle
     assert 3 <= history.step < 1000
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("length", [{"steps": ENDLESS}, {"duration": 1e3, "record_interval": 0.02}])
 def test_asynchronous_ranks_keep_their_records(length, caller):
     class Asynchronous(Pressing):

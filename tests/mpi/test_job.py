@@ -79,7 +79,6 @@ def run(*command: str, **env: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-@pytest.mark.nightly
 @pytest.mark.timed
 def test_a_script_starts_processes(tmp_path: Path) -> None:
     done = run(sys.executable, written(tmp_path))
@@ -137,7 +136,6 @@ def test_a_killed_rank_of_a_joined_job_is_named(tmp_path: Path) -> None:
     assert [line[:15] for line in named] == ["[1] rank 1 of 3"]
 
 
-@pytest.mark.nightly
 def test_a_launcher_of_another_mpi_is_explained(tmp_path: Path) -> None:
     script = written(tmp_path)
     done = run(sys.executable, script, OMPI_COMM_WORLD_RANK="0", OMPI_COMM_WORLD_SIZE="3")
@@ -145,7 +143,6 @@ def test_a_launcher_of_another_mpi_is_explained(tmp_path: Path) -> None:
     assert "bin/mpiexec" in done.stderr
 
 
-@pytest.mark.nightly
 def test_the_command_line(tmp_path: Path) -> None:
     script = tmp_path / "program.py"
     script.write_text("def program(comm):\n    return comm.allreduce([1.0], 'sum')\n")
@@ -161,7 +158,6 @@ def test_the_command_line(tmp_path: Path) -> None:
     assert "8 messages, 64 bytes" in done.stdout
 
 
-@pytest.mark.nightly
 def test_ranks_can_use_the_large_modules_of_numpy(tmp_path: Path) -> None:
     """From a script of its own: ranks also import modules that their caller has changed."""
     script = tmp_path / "modules.py"
@@ -183,7 +179,6 @@ def test_ranks_can_use_the_large_modules_of_numpy(tmp_path: Path) -> None:
     assert run(sys.executable, str(script)).stdout == "[(True, True)]\n"
 
 
-@pytest.mark.nightly
 def test_importing_dectool_does_not_start_mpi() -> None:
     code = (
         "import sys, dectool, dectool.backends.mpi.job._launch, dectool.testing\n"
@@ -220,7 +215,6 @@ def test_a_cluster_says_what_it_cannot_do(cluster: dectool.Cluster) -> None:
             dectool.Cluster(wrong)  # type: ignore[arg-type]
 
 
-@pytest.mark.nightly
 def test_a_cluster_keeps_its_processes_and_then_ends_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -253,7 +247,6 @@ def test_this_machine_can_be_named_as_a_host() -> None:
             cluster.run(lambda comm: None, hosts=["localhost:2"])
 
 
-@pytest.mark.nightly
 def test_the_command_line_takes_hosts(tmp_path: Path) -> None:
     script = tmp_path / "program.py"
     script.write_text("def program(comm):\n    return comm.size\n")
@@ -302,7 +295,6 @@ def test_hosts_are_checked(arguments: dict[str, Any], words: str) -> None:
         dectool.run(lambda comm: None, **options)
 
 
-@pytest.mark.nightly
 def test_a_job_that_is_joined_takes_no_hosts(tmp_path: Path) -> None:
     script = tmp_path / "late.py"
     script.write_text(
@@ -313,7 +305,6 @@ def test_a_job_that_is_joined_takes_no_hosts(tmp_path: Path) -> None:
     assert "hosts=['localhost:2'] cannot be applied: mpiexec has already started" in done.stderr
 
 
-@pytest.mark.nightly
 def test_processes_end_by_themselves() -> None:
     """Whoever ends before the others must not look like a crash to mpiexec, which kills then."""
     for _ in range(3):

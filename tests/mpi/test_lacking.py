@@ -69,7 +69,6 @@ def program(comm: Any, large: Any) -> dict[str, Any]:
     return {"averages": averages, "slot": slot, "sum": comm.allreduce(x, "sum"), "large": large + 1}
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("thing", TAKEN)
 def test_a_job_does_without(
     thing: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -111,7 +110,6 @@ def test_the_c_library_makes_memory_where_python_does_not(monkeypatch: pytest.Mo
     assert not os.get_inheritable(memory.place.descriptor)
 
 
-@pytest.mark.nightly
 def test_a_rank_that_lost_shared_memory_is_told_where_to_look() -> None:
     def program(comm: Any) -> None:
         if comm.rank == 1:
@@ -122,7 +120,6 @@ def test_a_rank_that_lost_shared_memory_is_told_where_to_look() -> None:
         dectool.run(program, n=2, backend="mpi")
 
 
-@pytest.mark.nightly
 def test_a_small_dev_shm_is_named() -> None:
     """MPI fails before any rank is there, in a namespace where /dev/shm has 1 MiB."""
     if shutil.which("unshare") is None or subprocess.run(["unshare", "-m", "true"]).returncode:

@@ -75,7 +75,6 @@ def test_an_mpi_that_was_imported_first_is_warned_of(site):
     assert f"hides {site}/libfabric.so.1 from NCCL's network plugin" in done.stderr
 
 
-@pytest.mark.nightly
 def test_init_leaves_the_global_generators_alone():
     done = python("""
 import random, numpy, dectool
@@ -134,7 +133,6 @@ class LenientLauncher:
         return f"{name} rc=0 kvsname_max=64 keylen_max=64 vallen_max=1024 appnum=0 kvsname=a size=2"
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("failure", ["1 / 0", "os.kill(os.getpid(), 9)"])
 def test_a_failed_rank_aborts_the_job(failure):
     code = f"import os, dectool; c = dectool.init(); c.barrier(); c.rank and {failure}; c.barrier()"

@@ -99,8 +99,8 @@ if __name__ == "__main__":
     ("entry", "method"),
     [
         ("run", "forkserver"),
-        pytest.param("run", "fork", marks=pytest.mark.nightly),
-        pytest.param("init", "fork", marks=pytest.mark.nightly),
+        ("run", "fork"),
+        ("init", "fork"),
     ],
 )
 def test_a_loader_of_pytorch_outlives_signals_to_every_process(tmp_path, entry, method):

@@ -56,7 +56,6 @@ def one_way(comm: Any, value: float, dest: int, size: int = 100) -> float:
     return float(comm.neighbor_allreduce(np.full(size, value), dst_weights=to, **given)[-1])
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("late", [0.0, 0.2])
 def test_two_communicators_do_not_meet_in_one_memory(cluster: dectool.Cluster, late: float) -> None:
     """Memory is replaced while its address is under way, and that of another group takes its place.

@@ -65,7 +65,6 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.nightly
 def test_ranks_pickle_what_the_script_defines(tmp_path: Path) -> None:
     import subprocess
 

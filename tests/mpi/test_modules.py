@@ -341,7 +341,6 @@ STATE_EDITS = [
 ]
 
 
-@pytest.mark.nightly
 def test_state_that_no_pickle_has_reaches_the_ranks(load: Load, cluster: dectool.Cluster) -> None:
     module: Any = load("state_here", STATE)
     for statement in STATE_EDITS:
@@ -352,7 +351,6 @@ def test_state_that_no_pickle_has_reaches_the_ranks(load: Load, cluster: dectool
     assert cluster.run(lambda comm: module.read(), 2).values == [module.read()] * 2
 
 
-@pytest.mark.nightly
 def test_workers_get_that_state(load: Load) -> None:
     module: Any = load("workers_state_here", STATE.replace("os.getpid()", "30"))
     for statement in STATE_EDITS:
@@ -380,7 +378,6 @@ def shard():
 """
 
 
-@pytest.mark.nightly
 def test_ranks_get_the_cached_results_that_they_would_not_compute(
     load: Load, cluster: dectool.Cluster
 ) -> None:
@@ -403,7 +400,6 @@ def test_ranks_get_the_cached_results_that_they_would_not_compute(
         cluster.run(lambda comm: module.shard(), 2)
 
 
-@pytest.mark.nightly
 def test_so_they_do_for_a_function_of_the_script(cluster: dectool.Cluster) -> None:
     @functools.cache
     def load() -> list[int]:

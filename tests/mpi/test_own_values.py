@@ -107,7 +107,6 @@ args = argparse.Namespace(options=OPTIONS, lock=threading.Lock(), steps=1, unuse
 """
 
 
-@pytest.mark.nightly
 def test_a_changed_field_is_sent_without_those_of_the_process(
     load: Load, cluster: dectool.Cluster
 ) -> None:
@@ -138,7 +137,6 @@ def test_data_without_a_seed_are_the_scripts(load: Load, cluster: dectool.Cluste
         cluster.run(lambda comm: sharded.A, 2)
 
 
-@pytest.mark.nightly
 def test_the_order_of_a_small_set_is_the_scripts(load: Load, cluster: dectool.Cluster) -> None:
     """Each of these has the script's order in half of all processes."""
     names = [f"LABELS_{index}" for index in range(20)]

@@ -114,12 +114,10 @@ def test_random_rounds(cluster: dectool.Cluster, seed: int) -> None:
     same_as_sim(cluster, rounds, 4, seed, 60, 70_000)
 
 
-@pytest.mark.nightly
 def test_rounds_of_megabytes(cluster: dectool.Cluster) -> None:
     same_as_sim(cluster, rounds, 4, 99, 12, 1_000_003)
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("n", [2, 4])
 def test_messages_about_as_large_as_goes_without_a_ring(cluster: dectool.Cluster, n: int) -> None:
     """1 MiB, a line less or more, and several arrays whose edges lie within chunks."""
@@ -182,7 +180,6 @@ def test_a_sender_need_not_wait_for_a_slow_reader(cluster: dectool.Cluster) -> N
     same_as_sim(cluster, program, 2)
 
 
-@pytest.mark.nightly
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("late", [0, 1, 2, 3])
 def test_large_messages_with_a_rank_that_is_late(cluster: dectool.Cluster, late: int) -> None:
@@ -202,7 +199,6 @@ def test_large_messages_with_a_rank_that_is_late(cluster: dectool.Cluster, late:
     same_as_sim(cluster, program, 4)
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("graph", [topology.ring(2), topology.star(3)], ids=["pair", "star"])
 def test_large_messages_with_a_rank_that_stops_amid(
     cluster: dectool.Cluster, graph: topology.Topology
@@ -289,7 +285,6 @@ def test_disagreement_is_an_error_on_each_rank_concerned(
         assert got[rank][1][0] == pytest.approx(np.full(3, neighbors / 3))
 
 
-@pytest.mark.nightly
 @pytest.mark.timed
 def test_a_missing_neighbor_is_reported(cluster: dectool.Cluster) -> None:
     def program(comm: Any) -> None:

@@ -158,7 +158,7 @@ SCRIPT = """
 """
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_every_rank_of_a_joined_job_has_the_history(tmp_path: Path) -> None:
     """What stops the run may be a function of the script, which only the script can import."""
     script = tmp_path / "script.py"
@@ -191,7 +191,7 @@ def test_wrong_options_are_named(cluster: dectool.Cluster) -> None:
         solve("mpi", env=5)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize("stop", [None, {"gap": 0.0}], ids=["to the end", "may stop"])
 def test_the_starter_hears_of_its_progress(
     stop: Any, cluster: dectool.Cluster, monkeypatch: pytest.MonkeyPatch

@@ -79,7 +79,7 @@ def test_a_failed_rank_ends_the_others(srun, rank, failure):
         tasks[rank].wait(120)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_after_sigterm_a_rank_may_save_longer_than_another(srun):
     code = f"""{TRAIN}
 import signal, time
@@ -97,7 +97,7 @@ os._exit(0)
         assert all(task.communicate(timeout=120)[0].endswith("saved") for task in tasks)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize("absent", [0, 1])
 def test_a_missing_task_is_reported_after_the_timeout(srun, absent):
     with srun("import dectool; dectool.init(timeout=1)", [0, 0], [absent]) as (task,):

@@ -59,7 +59,6 @@ def test_sigterm_gives_ranks_time_and_then_ends_the_script(stubborn: bool, outpu
             assert not Path(f"/proc/{pid}/cmdline").read_bytes()
 
 
-@pytest.mark.nightly
 def test_a_live_thread_does_not_hold_back_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     def program(comm: dectool.Communicator) -> None:
         threading.Thread(target=threading.Event().wait).start()

@@ -162,14 +162,12 @@ def test_tensors(cluster: dectool.Cluster, kind: str, way: str) -> None:
     same_as_sim(cluster, sequence, 4, way, args=(4, kind, 300, None, 3), seed=1)
 
 
-@pytest.mark.nightly
 def test_large_values_by_message(cluster: dectool.Cluster) -> None:
     """Of 1 MB, in pieces and in both directions at once."""
     args = (0, "numpy float64", 150_000, None, 2)
     same_as_sim(cluster, sequence, 4, "messages", args=args, seed=1)
 
 
-@pytest.mark.nightly
 def test_groups_and_names(cluster: dectool.Cluster) -> None:
     """Each group has its own window of one name; a name is used again and again."""
 
@@ -216,7 +214,6 @@ def test_memory_that_cannot_be_mapped_is_reached_by_message(cluster: dectool.Clu
     same_as_sim(cluster, program, 4, "memory")
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("way", WAYS)
 def test_nothing_is_left(cluster: dectool.Cluster, way: str) -> None:
     """No descriptor, no mapping, no thread, no name."""

@@ -49,7 +49,6 @@ def accumulated(comm: Any, rounds: int, size: int) -> tuple[bool, bool]:
         return bool((collected == due).all()), bool((added == due).all())
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("way", WAYS)
 def test_concurrent_accumulates_sum_exactly(cluster: dectool.Cluster, way: str) -> None:
     program = by_way(accumulated, way)
@@ -150,7 +149,6 @@ def push_sum(comm: Any, most: int) -> tuple[float, list[float]]:
     return worst, errors
 
 
-@pytest.mark.nightly
 @pytest.mark.timed
 @pytest.mark.parametrize("way", WAYS[:2])
 def test_asynchronous_push_sum_averages(cluster: dectool.Cluster, way: str) -> None:
@@ -189,7 +187,6 @@ def busy_target(comm: Any, puts: int) -> Any:
         return [there - sent for there, sent in zip(at[1:], seen[1:], strict=True)]
 
 
-@pytest.mark.nightly
 @pytest.mark.timed
 @pytest.mark.parametrize("way", WAYS[:2])
 def test_a_put_completes_while_the_target_computes(
@@ -258,7 +255,6 @@ def test_the_owner_gets_its_turn(cluster: dectool.Cluster) -> None:
     assert cluster.run(program, n=2, timeout=20.0).values[1] < 0.5
 
 
-@pytest.mark.nightly
 def test_a_wait_for_a_version(cluster: dectool.Cluster) -> None:
     """Bounded staleness: nobody is more than two steps ahead of a neighbor."""
 

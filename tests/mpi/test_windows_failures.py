@@ -72,7 +72,6 @@ def put_to(comm: Any) -> None:
             comm.elapse(0.0)
 
 
-@pytest.mark.nightly
 @pytest.mark.timed
 @pytest.mark.parametrize(
     ("program", "way"),
@@ -110,7 +109,6 @@ def test_an_error_on_one_rank_stops_the_other(cluster: dectool.Cluster, way: str
         assert all((slot == 1.0).all() for slot in got.values)
 
 
-@pytest.mark.nightly
 @pytest.mark.timed
 @pytest.mark.parametrize("way", WAYS)
 def test_waits_are_reported(cluster: dectool.Cluster, way: str) -> None:

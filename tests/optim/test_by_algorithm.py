@@ -62,7 +62,7 @@ def test_iterates_and_times_are_those_of_solve(name):
     assert max(times) == pytest.approx(solved.last["time"])
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_averages_of_pairs_train():
     result = dectool.run(
         lambda comm: train(comm, algorithms.ADPSGD(lr=0.01), 1000)[0],

@@ -55,14 +55,12 @@ def accuracy_alone():
     return train.accuracy(model, test)
 
 
-@pytest.mark.nightly
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("strategy", [optim.AllReduce(), optim.ATC(), optim.AWC()])
 def test_with_alike_data_strategies_end_where_one_process_does(strategy):
     assert abs(accuracy(strategy) - accuracy_alone()) < 0.015
 
 
-@pytest.mark.nightly
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("strategy", "graph"),
@@ -77,6 +75,5 @@ def test_with_two_classes_each_exact_methods_end_where_mean_gradients_do(strateg
     assert abs(accuracy(strategy, ByClass(2), graph) - central) < 0.02
 
 
-@pytest.mark.nightly
 def test_with_two_classes_each_plain_averages_do_not():
     assert accuracy(optim.AWC(), ByClass(2)) < accuracy(optim.AllReduce(), ByClass(2)) - 0.02

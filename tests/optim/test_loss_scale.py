@@ -74,8 +74,8 @@ def run(program, strategy, *args):
     [
         (False, "module"),
         (True, "backward"),
-        pytest.param(False, "backward", marks=pytest.mark.nightly),
-        pytest.param(True, "module", marks=pytest.mark.nightly),
+        pytest.param(False, "backward", marks=pytest.mark.slow),
+        pytest.param(True, "module", marks=pytest.mark.slow),
     ],
 )
 @pytest.mark.parametrize("kind", TAKERS, ids=lambda kind: kind.__name__)

@@ -85,7 +85,7 @@ def test_overlap_changes_only_the_time(kind, edit):
         assert early.last_step - 1.0 < 0.75 * (late.last_step - 1.0)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.processes
 def test_processes_between_hosts_send_from_the_backward_pass():
     def program(comm, overlap):

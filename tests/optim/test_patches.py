@@ -79,7 +79,7 @@ def finished_run():
     kept.clear()
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_what_changes_is_what_the_table_lists():
     command = [sys.executable, "-c", FIND_PATCHES, *STAGES]
     done = subprocess.run(command, capture_output=True, text=True)

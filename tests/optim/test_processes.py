@@ -65,7 +65,7 @@ WEIGHTS = {
 }
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.sample
 @pytest.mark.parametrize("graph", WEIGHTS)
 @pytest.mark.parametrize("how", [(optim.ATC(), False), (optim.AWC(), True)], ids=repr)
@@ -94,7 +94,7 @@ def train_large_and_small(comm, strategy):
     return [view.tolist() for view in views], parameters[0].data_ptr() in _shareable._SHARED
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", [optim.ATC(), optim.AWC()], ids=repr)
 def test_pairs_average_large_models_in_shared_memory(cluster, strategy):
     how = {"topology": topology.one_peer_hypercube(2), "args": (strategy,)}

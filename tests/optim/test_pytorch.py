@@ -76,7 +76,7 @@ class LAMB(torch.optim.Optimizer):
                 p.sub_(self.param_groups[0]["lr"] * p.norm() / step.norm() * step)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize("pieces", [1, 3])
 def test_shared_recomputed_and_unused_layers_and_accumulated_gradients(pieces):
     given = (Shared, torch.optim.AdamW)
@@ -84,7 +84,7 @@ def test_shared_recomputed_and_unused_layers_and_accumulated_gradients(pieces):
         torch.testing.assert_close(found, alone(*given, pieces=pieces, lr=0.01))
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [LAMB, torch.optim.Muon])
 def test_optimizers_that_look_at_whole_layers(kind):
     def make():
@@ -215,7 +215,7 @@ def test_dropout_of_a_rank_is_that_of_the_rank_alone():
         )
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize("framework", [False, True])
 def test_a_compiled_model_trains_alike(framework, monkeypatch):
     # With a framework imported, hooks watch the first batch.

@@ -84,7 +84,7 @@ def check_built_in(name, kind, start):
     np.testing.assert_allclose(found.mean(axis=0), expected, atol=0.05)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize("start", [1.0, 0.0])
 @pytest.mark.parametrize("kind", ["SGD", "AdamW"])
 @pytest.mark.parametrize("name", BUILT_IN)

@@ -56,7 +56,7 @@ def test_the_documents_name_only_scripts_that_exist():
 
 
 @needs_linux
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.cvxpy
 def test_words_select_rows_and_a_part_of_a_group_has_no_median(tmp_path):
     file = tmp_path / "rows.json"
@@ -68,7 +68,7 @@ def test_words_select_rows_and_a_part_of_a_group_has_no_median(tmp_path):
 
 
 @needs_linux
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.cvxpy
 def test_a_word_that_selects_nothing_is_an_error():
     done = run_survey("ridge", "rigde")

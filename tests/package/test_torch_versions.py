@@ -130,10 +130,10 @@ FAILING = "torch.distributed.distributed_c10d._new_process_group_helper = None"
     [
         pytest.param(RENAMED, "run -n 1 --strategy awc", id="import"),
         pytest.param(FAILING, "run -n 1", id="call"),
-        pytest.param(RENAMED, "run -n 1", id="patches", marks=pytest.mark.nightly),
-        pytest.param(RENAMED, "run -n 1 --backend mpi", id="mpi", marks=pytest.mark.nightly),
-        pytest.param(RENAMED, "run -n 2 --check", id="check", marks=pytest.mark.nightly),
-        pytest.param(RENAMED, "compare --network 1Gbps", id="study", marks=pytest.mark.nightly),
+        pytest.param(RENAMED, "run -n 1", id="patches"),
+        pytest.param(RENAMED, "run -n 1 --backend mpi", id="mpi"),
+        pytest.param(RENAMED, "run -n 2 --check", id="check"),
+        pytest.param(RENAMED, "compare --network 1Gbps", id="study"),
     ],
 )
 def test_a_command_names_the_fix_once(change, command, tmp_path, monkeypatch):

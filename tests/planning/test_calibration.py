@@ -244,7 +244,7 @@ def test_options_of_the_other_way_are_errors(write: Write) -> None:
         calibrate([])
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_measuring_a_simulated_cluster_recovers_it() -> None:
     nic = sim.Link("1Gbps", "1ms", flow_bandwidth="600Mbps")
     local = sim.Link("1GB/s", "50us")
@@ -269,7 +269,7 @@ def test_measuring_a_simulated_cluster_recovers_it() -> None:
         np.testing.assert_allclose(predicted, real, rtol=0.1)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_public_logs_meet_the_goal_at_held_out_sizes(capsys: pytest.CaptureFixture[str]) -> None:
     pytest.importorskip("torch")
     from benchmarks.predictions import calibration

@@ -27,7 +27,7 @@ def plan(*candidates, **options):
     return dectool.plan(megabyte(), candidates=candidates, **options)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(("strategy", "every"), [(optim.AllReduce(), 1), (optim.DiLoCo(10), 10)])
 def test_goodput_is_that_of_a_run_with_random_crashes(strategy, every, capsys):

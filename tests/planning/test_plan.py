@@ -133,7 +133,7 @@ def test_all_ranks_run_unless_nodes_are_symmetric(candidate, network, options):
     assert one(candidate, network, **options).simulated_ranks == network.size
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_stragglers():
     fast = sim.Fabric(8, nic="1000GB/s")
     for candidate in (optim.AllReduce(), optim.AWC(), optim.OverlapSGP()):
@@ -274,7 +274,7 @@ def test_training_ranks_by_time_to_the_target_not_by_step_time():
     pytest.importorskip("matplotlib.pyplot").close(ax.figure)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_training_functions():
     def records(comm, strategy):
         record = optim.Record(comm, every=4)
@@ -352,7 +352,7 @@ def test_meta_tensors_send_what_real_ones_do(strategy, dtype):
     assert meta == real
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_candidates_on_several_cores_give_the_same_plan(monkeypatch):
     from dectool.planning import _parallel
 

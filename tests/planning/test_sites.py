@@ -131,7 +131,7 @@ def test_sharding_is_chosen_only_if_the_model_needs_it():
     assert shards(6, shard="none") == 1
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_a_network_is_sharded_only_if_nothing_fits():
     def shards(models: float, *candidates: Any) -> int:
         network = sim.Fabric(1, 2, gpu=PRODUCTS.replace(memory=models * 32 * SIZE))

@@ -75,12 +75,12 @@ def upgrade_blocks(page: str) -> list[reader.Snippet]:
 
 
 def marked(page: str) -> Any:
-    """Return a page as a parameter; CI runs it only if it does not run the same blocks anyway."""
+    """Return a page as a parameter, whose id says if today's has other blocks: CI then runs it."""
     blocks = upgrade_blocks(page)
-    marks = choose_marks(Path(page).name, blocks)
-    if [(b.code, b.output) for b in blocks] == [(b.code, b.output) for b in TODAY.get(page, [])]:
-        marks.append(pytest.mark.nightly)
-    return pytest.param(page, marks=marks, id=page)
+    released = [(block.code, block.output) for block in blocks]
+    current = [(block.code, block.output) for block in TODAY.get(page, [])]
+    name = page if released == current else f"{page}-edited"
+    return pytest.param(page, marks=choose_marks(blocks), id=name)
 
 
 @pytest.mark.slow

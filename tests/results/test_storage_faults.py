@@ -199,8 +199,8 @@ class Proof:
         return next(version for version in (1, 2, 3) if f"lr={version / 100}" in text)
 
 
-def nightly(*values):
-    return pytest.param(*values, marks=pytest.mark.nightly)
+def slow(*values):
+    return pytest.param(*values, marks=pytest.mark.slow)
 
 
 KINDS = [
@@ -208,13 +208,13 @@ KINDS = [
     SolveCheckpoint,
     Comparison,
     StudyRuns,
-    nightly(StudyCheckpoints),
-    nightly(TimingLogs),
+    slow(StudyCheckpoints),
+    slow(TimingLogs),
     TrainingCheckpoint,
     ClusterFile,
     Curves,
     ElasticRun,
-    nightly(Proof),
+    slow(Proof),
 ]
 
 
@@ -232,10 +232,10 @@ def fail_with(code):
     ("code", "is_outage"),
     [
         (errno.EIO, False),
-        nightly(errno.ESTALE, True),
-        nightly(errno.EDQUOT, False),
-        nightly(errno.EPERM, False),
-        nightly(errno.EBADF, False),  # which pathlib hides in every version of Python
+        (errno.ESTALE, True),
+        (errno.EDQUOT, False),
+        (errno.EPERM, False),
+        (errno.EBADF, False),  # which pathlib hides in every version of Python
     ],
 )
 @pytest.mark.parametrize("action", ["save", "load"])

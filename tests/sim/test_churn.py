@@ -152,7 +152,7 @@ def test_members_iterates_and_times_are_those_of_an_event_loop(seed):
     check_against_the_loop(seed)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_many_schedules_of_faults():
     for seed in range(12, 400):
         check_against_the_loop(seed)

@@ -305,6 +305,6 @@ def test_generated_steps_equal_those_with_offload():
     placement.check_generated(range(12))
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_many_generated_steps():
     placement.check_generated(range(12, 200))

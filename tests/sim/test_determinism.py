@@ -46,7 +46,7 @@ def outcome(network: Any, seed: int) -> Any:
     )
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_twelve_runs_are_equal_and_seeds_differ() -> None:
     for network in (
         sim.AlphaBeta(1e-4, 1e6),

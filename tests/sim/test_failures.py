@@ -155,7 +155,7 @@ def test_communication_while_cleaning_up_is_refused() -> None:
     assert errors == ["the run has ended: communication is no longer possible"]
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [KeyboardInterrupt, SystemExit, GeneratorExit])
 def test_an_interrupt_leaves_nothing_behind(kind: type[BaseException]) -> None:
     raised = BackendError if kind is SystemExit else kind

@@ -104,7 +104,7 @@ def run(faults: Any, network: Any, seed: int, program: Any = program, missing: s
     )
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @settings(max_examples=examples(60))
 @given(faults=PLANS, network=NETWORKS, seed=st.integers(0, 3))
 def test_any_plan_ends_and_repeats(faults: Any, network: Any, seed: int) -> None:
@@ -113,7 +113,7 @@ def test_any_plan_ends_and_repeats(faults: Any, network: Any, seed: int) -> None
         assert getattr(results[0], name) == getattr(results[1], name)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize("missing", ["error", "self"])
 @settings(max_examples=examples(40))
 @given(faults=PLANS, network=NETWORKS, seed=st.integers(0, 3))
@@ -132,7 +132,7 @@ def test_collectives_end_too(missing: str, faults: Any, network: Any, seed: int)
     assert results[0] == results[1]
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @settings(max_examples=examples(60))
 @given(faults=PLANS, network=NETWORKS, seed=st.integers(0, 3))
 def test_messages_sent_are_received_lost_or_left(faults: Any, network: Any, seed: int) -> None:

@@ -95,7 +95,7 @@ def test_a_rank_that_all_others_have_left_keeps_what_it_has() -> None:
     assert result.values[0] == 10.0
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "algorithm",
@@ -142,7 +142,7 @@ def test_what_tracks_keeps_its_sum_among_the_living(algorithm: Any) -> None:
     np.testing.assert_allclose(apart, apart[0], atol=1e-12)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.sample
 @pytest.mark.parametrize("graph", [topology.ring(8), DIGRAPH], ids=["ring", "digraph"])
 @pytest.mark.parametrize(

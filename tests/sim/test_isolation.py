@@ -291,7 +291,7 @@ def test_what_nobody_can_write_is_shared():
     assert all(mine is x for mine in dectool.run(lambda comm: x, 3).values)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_ten_thousand_ranks_share_what_they_only_read():
     """80 GB, if each had a copy at once."""
     data = np.zeros((10_000, 100))

@@ -72,7 +72,7 @@ def test_generated_steps_equal_the_cpus_also_after_a_resume():
     offloading.check_generated(range(12))
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_many_generated_steps():
     offloading.check_generated(range(12, 200))
 

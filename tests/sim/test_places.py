@@ -72,7 +72,7 @@ def test_in_several_threads_at_once() -> None:
         assert results[number] == [pytest.approx(1.5 + number)] * 4
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_two_thousand_ranks() -> None:
     n = 2000
 

@@ -94,7 +94,7 @@ def test_a_collective_takes_the_time_of_the_full_size(name):
         assert stacked.bytes == events.bytes
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["stacked", "sim"])
 @pytest.mark.parametrize("name", COLLECTIVES)
 @pytest.mark.parametrize(("size", "per_node"), [(5, 1), (32, 1), (32, 4), (256, 1)])
@@ -102,7 +102,7 @@ def test_every_collective_at_every_scale_and_size(name, size, per_node, backend)
     check(name, size, [1, 100, 10_000], backend=backend, ranks_per_node=per_node)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["stacked", "sim"])
 @pytest.mark.parametrize(
     "name", ["auto", "hierarchical", "broadcast", "qsgd allreduce", "nodes", "qsgd nodes"]

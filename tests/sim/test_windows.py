@@ -209,7 +209,7 @@ def test_the_same_seed_gives_the_same_bits():
     assert all(one != other for one, other in zip(values(3), values(4), strict=True))
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_10_000_interleavings_lose_nothing():
     """Integers in floats: whatever the delays, what was sent is collected, once."""
 

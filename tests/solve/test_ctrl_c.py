@@ -100,7 +100,7 @@ def measure(path, number):
     return solve(path, number), press_at(math.inf, partial(solve, path, number, STEPS - 5))
 
 
-@pytest.mark.parametrize("count", [6, pytest.param(200, marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("count", [6, 200])
 @pytest.mark.parametrize("path", RUNS)
 @pytest.mark.slow
 def test_a_run_resumes_to_the_same_bits_from_any_moment(path, count):

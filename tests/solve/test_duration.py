@@ -176,7 +176,6 @@ def test_what_does_not_go_together_is_refused(options, kind, words):
         solve(**options)
 
 
-@pytest.mark.nightly
 @pytest.mark.timed
 @pytest.mark.processes
 def test_real_seconds():

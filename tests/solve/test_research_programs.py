@@ -94,7 +94,7 @@ def draw_in_one_step(k):
 
 
 @pytest.mark.parametrize("make", [draw_with_numpy, draw_in_one_step])
-@pytest.mark.parametrize("period", [1, 4, pytest.param(100, marks=pytest.mark.nightly), None])
+@pytest.mark.parametrize("period", [1, 4, pytest.param(100, marks=pytest.mark.slow), None])
 def test_a_schedule_with_global_draws_follows_the_seed(make, period):
     def create():
         return topology.Schedule(make, size=4, period=period, name="drawn")

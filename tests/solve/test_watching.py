@@ -98,8 +98,8 @@ def test_every_path_gives_the_records_of_a_loop(path):
         "stacked",
         "sim",
         pytest.param("mpi", marks=SLOW),
-        pytest.param("sim-processes", marks=[*SLOW, pytest.mark.nightly]),
-        pytest.param("elastic", marks=[*SLOW, pytest.mark.nightly]),
+        pytest.param("sim-processes", marks=SLOW),
+        pytest.param("elastic", marks=SLOW),
     ],
     indirect=True,
 )

@@ -168,8 +168,8 @@ def compare(algorithm, problem, **options):
     [
         "stacked",
         "sim",
-        pytest.param("sim-processes", marks=pytest.mark.nightly),
-        pytest.param("mpi", marks=pytest.mark.nightly),
+        pytest.param("sim-processes", marks=pytest.mark.slow),
+        pytest.param("mpi", marks=pytest.mark.slow),
     ],
 )
 def test_compare_follows_a_variable_of_a_step(backend, tmp_path, monkeypatch):
@@ -240,8 +240,8 @@ optimizer.step()
     ("subject", "backend"),
     [
         pytest.param(train, "sim", marks=pytest.mark.slow),
-        pytest.param(train, "sim-processes", marks=pytest.mark.nightly),
-        pytest.param("train.py", None, marks=pytest.mark.nightly),
+        pytest.param(train, "sim-processes", marks=pytest.mark.slow),
+        pytest.param("train.py", None, marks=pytest.mark.slow),
     ],
 )
 def test_training_follows_a_variable(subject, backend, tmp_path, monkeypatch):

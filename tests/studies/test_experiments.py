@@ -216,7 +216,7 @@ def read():
 """
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_workers_have_the_ties_and_the_hidden_state_of_a_module(tmp_path, monkeypatch):
     (tmp_path / "tied_here.py").write_text(TIED)
     monkeypatch.syspath_prepend(tmp_path)
@@ -253,7 +253,7 @@ def test_an_executor_that_outlives_an_edit():
             session.check("stored", **SMALL, executor=threads)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_generated_sessions(seed):
     assert run_session(seed).total() >= 128

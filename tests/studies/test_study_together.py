@@ -203,7 +203,7 @@ def test_large_iterates_run_separately(solves, monkeypatch):
     assert len(solves) == 6
 
 
-@pytest.mark.parametrize("processes", [1, pytest.param(2, marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("processes", [1, pytest.param(2, marks=pytest.mark.slow)])
 def test_each_member_is_stored(processes, solves, tmp_path):
     study = {"directory": tmp_path, "processes": processes}
     runs = check(algorithms.ATC(lr=0.1), batch_size=2, study=study)

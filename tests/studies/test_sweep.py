@@ -32,7 +32,7 @@ def told(comparison):
     ]
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["stacked", "sim"])
 def test_threads_give_the_same_table(backend):
     with ThreadPoolExecutor(3) as executor:
@@ -40,7 +40,7 @@ def test_threads_give_the_same_table(backend):
     assert told(found) == told(compare(processes=1, backend=backend))
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_an_executor_stays_open_for_the_next_sweep():
     with ProcessPoolExecutor(1, mp_context=get_context("spawn")) as executor:
         tables = [told(compare(executor=executor)) for _ in range(2)]
@@ -103,7 +103,7 @@ def _alive(pid):
         return file.read().rpartition(")")[2].split()[0] != "Z"
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads /proc")
 @pytest.mark.parametrize("name", ["SIGINT", "SIGKILL"])
 def test_workers_end_with_the_caller(name, tmp_path):

@@ -118,7 +118,7 @@ def confirm_folder():
     return os.path.isdir("made")
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize("create", [create_folder, create_file, create_unseen, confirm_folder])
 def test_a_path_that_the_study_creates_does_not_count(create):
     first = study(create)
@@ -127,7 +127,7 @@ def test_a_path_that_the_study_creates_does_not_count(create):
     assert study(create) == first
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_data_that_only_a_library_has_tested_may_be_deleted():
     Path("data.txt").write_text("3")
 
@@ -139,7 +139,7 @@ def test_data_that_only_a_library_has_tested_may_be_deleted():
     assert study(read) == first
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_data_that_a_run_has_found_and_needs_may_be_deleted():
     Path("data.txt").write_text("3")
 
@@ -154,7 +154,7 @@ def test_data_that_a_run_has_found_and_needs_may_be_deleted():
     assert study(read) == first
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_a_cache_that_the_study_tries_to_read_and_creates_does_not_count():
     def read():
         try:
@@ -167,7 +167,7 @@ def test_a_cache_that_the_study_tries_to_read_and_creates_does_not_count():
     assert study(read) == first
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_cached_shards_follow_a_tested_path():
     problem = problems.from_functions(
         lambda x, a: np.mean((x - a) ** 2),

@@ -39,7 +39,7 @@ def test_generated_trials_join_and_equal_separate_runs(seed):
     assert check_generated(seed)[1] == 1
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [seed for seed in range(126) if seed not in QUICK])
 def test_further_generated_trials_equal_separate_runs(seed):
     check_generated(seed)
@@ -140,7 +140,7 @@ def test_the_calls_of_the_users_functions_do_not_grow_with_seeds_or_records(monk
     assert rows.count((6 * 8, 1, 3)) == 2 * (1 + 5)  # the loss and its gradient at all records
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize("network", ["newest", "sum", "matching"])
 @pytest.mark.parametrize("name", ALL)
 def test_built_in_algorithms_equal_separate_runs(name, network):

@@ -20,7 +20,7 @@ START = np.zeros(1)
 
 @pytest.mark.parametrize(
     "n",
-    [10, pytest.param(100, marks=pytest.mark.slow), pytest.param(500, marks=pytest.mark.nightly)],
+    [10, pytest.param(100, marks=pytest.mark.slow), pytest.param(500, marks=pytest.mark.slow)],
 )
 @pytest.mark.parametrize("case", chains.GRAPHS, ids=lambda case: f"{case[0].__name__}{case[1:]}")
 def test_rates_are_right_and_only_hidden_chains_are_refused(case, n):

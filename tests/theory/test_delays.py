@@ -70,7 +70,7 @@ def test_ranks_may_take_turns(method):
     assert theory.rate(method, QUADRATIC, network) == pytest.approx(expected, abs=1e-9)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_the_rate_is_exact_without_the_dense_matrix():
     ring = topology.ring(20)
     h = np.random.default_rng(1).uniform(1, 4, (20, 12))

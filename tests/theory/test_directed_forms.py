@@ -76,7 +76,7 @@ def test_every_iterate_is_predicted_though_weights_settle_first(name):
     assert theory.compare(history, prediction).verdict
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["AB", "ATCPushPull", "PushDIGing"])
 def test_largest_stable_step(name):
     largest = theory.largest_stable_lr(algorithms.get(name, lr=LR), QUADRATIC, GRAPHS[name])

@@ -79,7 +79,7 @@ def test_builtin_methods_have_the_rate_and_limit_of_their_matrix(name):
         assert judge(*setting)[0] == "agrees"
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_no_builtin_method_gets_a_wrong_result():
     settings = [setting for setting in list_settings(4, 3) if setting[0].uses_gradient]
     outcomes = [judge(*setting)[0] for setting in settings[::4]]

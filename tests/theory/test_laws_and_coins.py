@@ -15,7 +15,6 @@ from dectool.topology.schedules._independence import score_persistence
 from dectool.topology.schedules._sample import Sample, draw_graphs
 
 slow = pytest.mark.slow
-nightly = pytest.mark.nightly
 
 RING = topology.ring(4)
 LINKS = topology.failing_links(RING, 0.3)
@@ -70,8 +69,7 @@ RESULTS = {
 }
 NAMES = [
     "rate",
-    *(pytest.param(name, marks=slow) for name in ("error", "covariance")),
-    *(pytest.param(name, marks=nightly) for name in ("lr", "transient")),
+    *(pytest.param(name, marks=slow) for name in ("error", "covariance", "lr", "transient")),
 ]
 
 
@@ -107,7 +105,7 @@ def test_the_law_keeps_an_error_far_below_the_rounding_of_the_moments(monkeypatc
     assert theory.mean_square_error(*setting, noise=0) == pytest.approx(listed, rel=1e-4, abs=0)
 
 
-@pytest.mark.parametrize("n", [pytest.param(91, marks=nightly), 92])
+@pytest.mark.parametrize("n", [pytest.param(91, marks=slow), 92])
 def test_random_pairs_have_the_textbook_rate_on_both_sides_of_the_longest_list(n):
     rate = compute_gossip_rate(topology.random_pair(topology.complete(n)))
     assert rate**2 == pytest.approx(1 - 1 / (n - 1), rel=1e-12)
@@ -130,7 +128,7 @@ SHIPPED = {
 }
 
 
-@nightly
+@slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("n", [8, 32, 100, 200])
 @pytest.mark.parametrize("name", SHIPPED)
@@ -147,7 +145,7 @@ def test_gossip_has_the_mean_square_rate_of_every_shipped_schedule(name, n):
 
 
 @slow
-@pytest.mark.parametrize("n", [16, *(pytest.param(n, marks=nightly) for n in (32, 100, 200))])
+@pytest.mark.parametrize("n", [16, 32, 100, 200])
 @pytest.mark.parametrize("tracks", [False, True], ids=["DGD", "DIGing"])
 def test_the_error_on_failing_links_follows_a_recursion_over_the_links(n, tracks):
     lr, p, steps = 0.05, 0.4, 25

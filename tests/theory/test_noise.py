@@ -38,7 +38,7 @@ def test_mean_of_exact_methods_with_equal_curvature(name):
     assert found.mean_variance == pytest.approx(LR / (8 * 2 * (2 - LR * 2)), rel=1e-9)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["EXTRA", "DIGing"])
 def test_covariance_is_that_of_simulated_noise(name):
     # Gradients with noise, taken from the problem's own method, on 20,000 steps.

@@ -108,7 +108,6 @@ def test_the_transient_ends_where_the_errors_cross():
     assert ratio(steps) <= 2.0 < ratio(steps - 1)
 
 
-@pytest.mark.nightly
 def test_a_sampled_transient_time_is_within_three_standard_errors():
     steps, sampled = (
         theory.transient_time(METHODS["DGD"], PROBLEM, schedule, noise=5.0, most=1024)
@@ -250,10 +249,9 @@ RESULTS = {
     [
         "rate",
         "error",
-        *(
-            pytest.param(name, marks=pytest.mark.nightly)
-            for name in ("lr", "variance", "covariance")
-        ),
+        "lr",
+        "variance",
+        "covariance",
     ],
 )
 def test_sampled_results_are_within_three_standard_errors(name):

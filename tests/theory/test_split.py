@@ -58,7 +58,7 @@ def test_hessians_without_common_eigenvectors_stay_whole(monkeypatch):
     assert split.rate == whole.rate
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["diagonal", "commuting", "equal"])
 def test_the_largest_step_is_that_of_the_whole(kind, monkeypatch):
     quadratic = QUADRATICS[kind][0]

@@ -15,7 +15,6 @@ PAIR = topology.ring(2)
 PROBLEM = problems.Quadratic(h=[[1.0, 9.0]] * 2, b=[[0.0, 1.0], [2.0, 3.0]])
 
 
-@pytest.mark.nightly
 def test_heavy_ball_on_a_quadratic_gets_polyaks_parameters():
     best = theory.tune(HeavyBall(lr=5), "lr", "momentum", topology=PAIR, problem=PROBLEM)
     assert best.values == pytest.approx({"lr": 0.25, "momentum": 0.25}, abs=1e-4)
@@ -34,7 +33,6 @@ def test_gradient_descent_on_a_class():
     assert best.rate == best.proof.rate == pytest.approx(9 / 11, abs=1e-3)
 
 
-@pytest.mark.nightly
 def test_a_class_is_tuned_for_the_proved_rate_not_for_quadratics():
     pytest.importorskip("clarabel", reason="needs the extra opt")
     best = theory.tune(HeavyBall(lr=1 / 9, momentum=4 / 9), "lr", rho=0, mu=1, L=25)

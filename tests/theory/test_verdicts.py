@@ -97,7 +97,7 @@ def test_minibatches_are_inconclusive():
     assert "batch_size=2" in found.reason
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_a_noisy_run_is_compared_with_the_steady_state():
     noisy, method = QUADRATIC.with_noise(2.0), algorithms.ATCGradientTracking(lr=0.1)
     short = judge(method, noisy, steps=50)
@@ -168,7 +168,7 @@ def test_evidence_is_true_only_if_every_check_passes():
     assert not theory.Evidence("claim", (right, wrong))
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.sample(3)
 @pytest.mark.parametrize("load", verdicts.DATASETS[1:])
 @pytest.mark.parametrize("name", ["DGD", "NIDS", "PushDIGing", "DmSGD", "LocalSGD", "LEAD"])

@@ -217,7 +217,7 @@ def test_no_chain_without_self_loops_is_faster_on_the_wheel():
     assert least_norm(cp, matrix, limits) == pytest.approx(0.75, abs=1e-7)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_two_thousand_ranks(monkeypatch):
     monkeypatch.setattr(_fastest_smooth, "_GAP", 0.02)
     t = topology.random_regular(2000, 4, seed=1, weights=MIXING)
@@ -228,7 +228,7 @@ def test_two_thousand_ranks(monkeypatch):
     assert t.rho < topology.random_regular(2000, 4, seed=1, weights="best_constant").rho
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize("weights", [MIXING, AVERAGING])
 def test_gradients_agree_with_barrier(weights, monkeypatch):
     graph = nx.random_regular_graph(3, 40, seed=3)
@@ -240,7 +240,7 @@ def test_gradients_agree_with_barrier(weights, monkeypatch):
     assert 1e-6 < t.certified_gap < (0.01 if weights == MIXING else 0.03)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("make", [topology.path, topology.star, topology.tree])
 def test_large_graphs_are_no_slower_than_by_a_rule(make):
@@ -262,7 +262,7 @@ def test_large_complete_graphs_are_done_at_once(weights):
     assert t.certified_gap < 1e-14
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_gradients_where_the_block_is_the_whole_space(monkeypatch):
     """The filter must not drown directions in the rounding of the largest ones."""
     graph = nx.random_labeled_tree(12, seed=6)

@@ -47,7 +47,7 @@ def check(t, graph):
         assert W.min() >= -1e-13
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.cvxpy
@@ -101,13 +101,13 @@ def test_signs_help():
     assert mixing.rho < topology.from_graph(graph, weights="sinkhorn").rho - 0.01
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_the_border_is_not_reached_too_early():
     """Here Newton's steps can end a rounding error away from a singular matrix."""
     assert topology.random_digraph(80, 6 / 80, seed=1, weights=MIXING).certified_gap < 1e-6
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize("weights", [MIXING, AVERAGING])
 def test_large(weights):
     rng, n = np.random.default_rng(0), 300

@@ -79,7 +79,7 @@ def test_serial_ports_are_bounded_and_not_far(seed):
     assert plan.seconds_per_round == pytest.approx(max(at))
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize("port", ["parallel", "serial"])
 def test_the_bound_does_not_trust_the_weights(port, monkeypatch):
     """With poor weights but true bounds, the time is too long, and the bound still holds."""

@@ -25,7 +25,7 @@ def product(schedule, length, start=0):
     return total
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_rho_of_a_torus_of_a_hundred_thousand():
     closed = 3 / 5 + 2 / 5 * math.cos(2 * math.pi / 400)
     assert topology.torus(250, 400).rho == pytest.approx(closed, abs=1e-9)

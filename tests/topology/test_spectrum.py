@@ -110,7 +110,7 @@ def test_factorizations_equal_dense(n, seed, weights):
     assert lowest == pytest.approx(values[0], abs=CLOSE)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_rings_of_ten_thousand():
     n = 10_000
     c = np.cos(2 * np.pi / n)
@@ -126,7 +126,7 @@ def test_rings_of_ten_thousand():
     assert topology.ring(n, weights="metropolis_hastings_boyd").rho == pytest.approx(1, abs=CLOSE)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_other_large_graphs():
     n = 10_000
     m = 100

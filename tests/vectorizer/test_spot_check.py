@@ -289,7 +289,7 @@ def find_roles(attackers):
 
 @pytest.mark.parametrize("attackers", [1, 2])
 @pytest.mark.parametrize("way", find_roles([]))
-@pytest.mark.parametrize("runs", [2, pytest.param(20, marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("runs", [2, pytest.param(20, marks=pytest.mark.slow)])
 def test_a_fault_of_a_rare_role_is_found(way, attackers, runs):
     for seed in range(runs):
         chosen = np.random.default_rng(seed).choice(48, attackers, replace=False).tolist()

@@ -105,7 +105,7 @@ def test_a_study_on_two_processes_is_stored_under_legal_names(capsys):
         lock_directory(Path("study/runs")).__enter__()
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_a_dead_worker_is_reported_and_a_busy_one_is_ended():
     before = psutil.Process().children()
     jobs = [lambda: threading.Event().wait(), partial(os._exit, 7)]
@@ -116,7 +116,7 @@ def test_a_dead_worker_is_reported_and_a_busy_one_is_ended():
     assert psutil.Process().children() == before
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_a_busy_worker_ends_with_its_caller():
     code = """if True:
         import os, time
@@ -182,7 +182,7 @@ def test_commands_refuse_them_too(line):
     assert re.fullmatch(rf"Error: [^.]+ {REFUSAL}[^.]+", " ".join(result.stderr.split()))
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_the_first_example_of_the_readme_prints_what_it_shows():
     from tests.docs.test_snippets import SNIPPETS, reader
 
@@ -192,7 +192,7 @@ def test_the_first_example_of_the_readme_prints_what_it_shows():
         assert reader.run(example, page, module) == example.output
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore:Proactor event loop")
 def test_the_first_notebook_ends_by_naming_wsl(monkeypatch):
     import nbclient
@@ -206,7 +206,7 @@ def test_the_first_notebook_ends_by_naming_wsl(monkeypatch):
         assert part in outputs
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_the_doctor_finds_a_working_core():
     report = json.loads(call("doctor --json"))
     assert report["core_works"]
@@ -214,7 +214,7 @@ def test_the_doctor_finds_a_working_core():
     assert "mpi4py" not in str(report["packages"])
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_strategies_are_compared_on_a_training_function(tmp_path):
     Path("training.py").write_text(TRAINING, encoding="utf-8")
     options = "-n 2 --seeds 1 --processes 2 --compute constant:1ms --strategy ddp --strategy awc"
@@ -222,7 +222,7 @@ def test_strategies_are_compared_on_a_training_function(tmp_path):
     assert Path("dectool-study/report.html").is_file()
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_training_replaces_the_checkpoint_that_it_has_resumed():
     import torch
 
@@ -245,7 +245,7 @@ def test_training_replaces_the_checkpoint_that_it_has_resumed():
     assert len(os.listdir("parts")) == len(os.listdir("whole"))
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_a_plan_predicts_step_times():
     from dectool import optim
 

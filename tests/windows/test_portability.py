@@ -14,7 +14,7 @@ from dectool._utils._text import make_printable
 
 @pytest.mark.slow
 def test_the_research_side_needs_nothing_that_only_posix_has():
-    command = [sys.executable, "-m", "tests.windows.without_posix", "-m", "not nightly"]
+    command = [sys.executable, "-m", "tests.windows.without_posix", "-m", "not slow"]
     root = Path(__file__).parent.parent.parent
     subprocess.run([*command, "tests/windows/research.py"], cwd=root, check=True)
 

@@ -26,7 +26,7 @@ def test_error_feedback_loses_nothing_of_unused_parameters(cluster, tmp_path):
     cluster.run(run_check, n=2, args=("cpu", feedback.check_some, str(tmp_path)), timeout=120)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("first", range(0, COUNT, BATCH))

@@ -17,7 +17,7 @@ def test_the_programs_of_this_test_have_every_ingredient():
     assert set().union(*(one.flags for one in programs)) == set(sharded.FLAGS)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("first", range(0, COUNT, BATCH))

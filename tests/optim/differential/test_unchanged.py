@@ -18,7 +18,7 @@ def test_the_programs_of_this_test_have_every_option():
         assert {program[name] for program in programs} >= set(values), name
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("first", range(0, COUNT, BATCH))

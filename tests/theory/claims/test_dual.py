@@ -101,7 +101,7 @@ def test_a_larger_step_breaks_the_bound(monkeypatch):
     assert "FAIL SSDA: rate: measured" in claims.ssda_is_its_block_matrix().verdict.text
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize("claim", COUNTS)
 def test_counts(claim):
     found = claim()

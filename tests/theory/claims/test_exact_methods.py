@@ -68,7 +68,6 @@ def test_a_wrong_laplacian_of_linearized_admm_is_seen(monkeypatch):
     assert not claims.linearized_admm_is_its_block_matrix().verdict
 
 
-@pytest.mark.nightly
 @pytest.mark.slow
 def test_largest_steps_on_other_graphs():
     for graph in GRAPHS[1:]:

@@ -171,7 +171,7 @@ def test_too_many_rounds_are_refused():
 
 @pytest.mark.parametrize(
     "far",
-    [10.0, pytest.param(0.0, marks=pytest.mark.nightly)],
+    [10.0, 0.0],
     ids=["steeper far away", "flatter far away"],
 )
 def test_tuned_values_converge_from_the_start(far):

@@ -191,7 +191,6 @@ def test_a_large_irregular_graph_is_refused():
     )
 
 
-@pytest.mark.nightly
 def test_a_compressed_method_is_tuned_for_the_class_of_a_problem():
     start = algorithms.EF21(0.05, "topk:3")
     best = theory.tune(start, topology=RING, problem=PROBLEM)
@@ -209,7 +208,6 @@ def test_a_proof_can_be_pickled_although_its_problem_cannot(std):
     assert 0 < loaded.floor == proof.floor < math.inf
 
 
-@pytest.mark.nightly
 def test_a_large_directed_graph_has_the_proof_of_its_class():
     graph = topology.exponential(540)
     proof = theory.certify(algorithms.DIGing(0.001), topology=graph, mu=1, L=10)

@@ -8,7 +8,6 @@ import pytest
 from benchmarks.theory.bounds import read_constants
 from dectool import algorithms, compression, problems, theory, topology
 from dectool.errors import AdviceWarning, ArgumentError, ArgumentTypeError
-from tests.theory.proofs.test_saved import nightly
 from tests.theory.proofs.test_sublinear import VALUES, Own, build_graph, certify
 
 pytestmark = pytest.mark.slow
@@ -142,7 +141,7 @@ def test_a_compressor_of_the_first_step_is_a_hypothesis():
 
 
 @pytest.mark.parametrize("least", [0.0, -0.5])
-@pytest.mark.parametrize("kind", [algorithms.ATC, nightly(algorithms.DIGing)])
+@pytest.mark.parametrize("kind", [algorithms.ATC, algorithms.DIGing])
 def test_a_bound_refuses_arguments_that_exclude_its_problem(kind, least):
     # The optimum is 0, with the gradients ±0.1. The noisier rank has sigma = 0.3 sqrt(4).
     h = [[1, 1, 1, 1], [1, 1, 1, least]]

@@ -71,11 +71,7 @@ FURTHER_KINDS = {
 }
 
 
-def nightly(*values):
-    return pytest.param(*values, marks=pytest.mark.nightly)
-
-
-ALL_KINDS = [*KINDS, *map(nightly, FURTHER_KINDS)]
+ALL_KINDS = [*KINDS, *FURTHER_KINDS]
 
 
 @pytest.fixture(scope="module")
@@ -160,10 +156,10 @@ def test_a_falsified_theorem_fails(save, kind, part):
         ("one-peer", r"= W2\(", "= W(", "V may not decrease"),
         ("top-k", r'"error": "0.5"', '"error": "0.99"', "V may not decrease"),
         ("top-k", r'"kind": "projection"', '"kind": "contractive"', "no projection"),
-        nightly("unbiased", '"kind": "unbiased"', '"kind": "contractive"', "not unbiased"),
-        nightly("coin", "probability 0.4", "probability 0.3", "no distribution"),
-        nightly("prox", r", 0.1\)", ", 0.2)", "cannot rest"),
-        nightly("only a floor", '"common start": True', '"common start": False', "cannot rest"),
+        ("unbiased", '"kind": "unbiased"', '"kind": "contractive"', "not unbiased"),
+        ("coin", "probability 0.4", "probability 0.3", "no distribution"),
+        ("prox", r", 0.1\)", ", 0.2)", "cannot rest"),
+        ("only a floor", '"common start": True', '"common start": False', "cannot rest"),
     ],
 )
 def test_an_edit_fails_with_its_reason(save, tmp_path, capsys, kind, pattern, replacement, failure):
@@ -205,7 +201,7 @@ def test_a_decrease_alone_proves_no_rate(save, capsys, update, P, failure):
 
 @pytest.mark.parametrize(
     "kind",
-    ["tracking", "one-peer", "top-k", *map(nightly, ["period", "drift", "implicit"])],
+    ["tracking", "one-peer", "top-k", "period", "drift", "implicit"],
 )
 def test_the_recursion_read_as_python_gives_the_iterates_of_solve(save, kind):
     algorithm, graphs, _ = (KINDS | FURTHER_KINDS)[kind]

@@ -25,7 +25,6 @@ def test_a_fixed_sample(seed):
     assert check(seed)[2] == SAMPLE[seed]
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(39))
 def test_no_statement_is_false(seed):
     _, statement, verdicts = check(seed)

@@ -18,7 +18,7 @@ from dectool.algorithms import Algorithm, State
 from dectool.errors import ArgumentError
 from tests.theory.proofs import bounded
 from tests.theory.proofs.methods import HeavyBall, Tracking
-from tests.theory.proofs.test_saved import KINDS as RATE_KINDS, nightly, run_bare
+from tests.theory.proofs.test_saved import KINDS as RATE_KINDS, run_bare
 
 pytestmark = pytest.mark.slow
 
@@ -258,7 +258,6 @@ def test_a_fixed_sample_keeps_its_bounds(seed):
     assert bounded.check(seed)[1] == SAMPLE[seed]
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(20, 50))
 def test_no_run_exceeds_its_bound(seed):
     assert bounded.check(seed)[1] != "FALSE"
@@ -307,7 +306,6 @@ def find_worst_case(algorithm, eigenvalue, mu, steps):
     return pep.solve(verbose=0, solver="CLARABEL")
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("mu", [-1.0, 0.0])
 @pytest.mark.parametrize("algorithm", [HeavyBall(0.3), Tracking(0.3)], ids=["DSGD", "tracking"])
 @pytest.mark.filterwarnings("ignore:Solution may be inaccurate")
@@ -397,11 +395,7 @@ def is_weaker(path, old, new):
     return is_limit and path[0] == "class" and Fraction(new) < Fraction(old)
 
 
-@pytest.mark.parametrize(
-    "script",
-    ["tracking", *map(nightly, [*KINDS, *RATES][1:])],
-    indirect=True,
-)
+@pytest.mark.parametrize("script", [*KINDS, *RATES], indirect=True)
 def test_an_edit_of_one_field_fails_or_weakens_the_theorem(script, capsys):
     passed = []
     for path, new in list_edits(script.THEOREMS[-1]):
