@@ -7,16 +7,16 @@ could not even end the process.
 
 from __future__ import annotations
 
-import io
 import os
 import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
-from pathlib import Path
+from types import ModuleType
 from typing import Any, cast
 
+from dectool._io._atomic import written_whole
 from dectool._utils._patches import SAVED_FILES
 from dectool.backends.devices._arrays import Arrays
 from dectool.communicator.arrays._devices import device_arrays
@@ -29,33 +29,39 @@ _PRIORITY = 3
 @cache
 def guard_torch_save() -> None:
     """Make ``torch.save`` wait for the current stream before it opens a path or copies."""
-    from dectool._utils._torch_compat import OPEN_ARCHIVE  # lazy: imports PyTorch
+    from dectool._utils._torch_compat import FILE_OPENERS  # lazy: imports PyTorch
 
     serialization = sys.modules["torch"].serialization
-    open_writer = getattr(serialization, OPEN_ARCHIVE)
-    process = os.getpid()
-
-    def is_program() -> bool:
-        # A forked child cannot use CUDA, and another thread's wait would break a graph's capture.
-        return os.getpid() == process and threading.current_thread() is threading.main_thread()
+    process = os.getpid()  # a forked child cannot use CUDA
 
     def wait_before_copy(storage: Any) -> None:
-        if storage.device.type == "cuda" and is_program():
+        if storage.device.type == "cuda" and os.getpid() == process:
             _wait_for_stream()
 
     # PyTorch asks it for the location of each storage that it pickles, and then asks the next.
     serialization.register_package(_PRIORITY, wait_before_copy, lambda storage, location: None)
+    for name in FILE_OPENERS:
+        _guard_opener(serialization, name, process)
 
-    @SAVED_FILES.replace(serialization, OPEN_ARCHIVE)
+
+def _guard_opener(serialization: ModuleType, name: str, process: int) -> None:
+    """Make a function that opens a path write to a draft, if the save may not finish."""
+    open_file = getattr(serialization, name)
+
     @contextmanager
-    def open_when_ready(file: Any) -> Iterator[Any]:
-        may_fail = is_program() and isinstance(file, (str, os.PathLike)) and _has_failed()
-        # Tensors on the host can still be saved, so the file is written if they all were.
-        draft = io.BytesIO()
-        with open_writer(draft if may_fail else file) as writer:
-            yield writer
-        if may_fail:
-            Path(file).write_bytes(draft.getbuffer())
+    def open_draft(path: str | os.PathLike[str], *args: str) -> Iterator[Any]:
+        # Tensors on the host can still be saved, so the file is replaced if they all were.
+        with written_whole(path) as draft, draft.open("wb") as file, open_file(file, *args) as to:
+            yield to
+
+    @SAVED_FILES.replace(serialization, name)
+    def open_when_ready(file: Any, *args: str, **named: str) -> Any:
+        is_writing = not named and args in ((), ("wb",))
+        if not (is_writing and isinstance(file, (str, os.PathLike)) and os.getpid() == process):
+            return open_file(file, *args, **named)
+        # Another thread may save only host tensors, and its wait would break a graph's capture.
+        is_safe = threading.current_thread() is threading.main_thread() and not _has_failed()
+        return open_file(file, *args) if is_safe else open_draft(file, *args)
 
 
 def _wait_for_stream() -> None:

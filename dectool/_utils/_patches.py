@@ -186,9 +186,9 @@ FORK_SERVER = Patch(
     "a rank that is a process",
 )
 SAVED_FILES = Patch(
-    ("torch.serialization._open_zipfile_writer",),
-    "Makes `torch.save` wait for the GPU before it truncates a file, so that a failed transfer "
-    "does not cost the previous checkpoint.",
+    ("torch.serialization._open_zipfile_writer", "torch.serialization._open_file_like"),
+    "Makes `torch.save` wait for the GPU before it truncates a file, or in another thread write a "
+    "draft first, so that a failed transfer does not cost the previous checkpoint.",
     "the first transfer of tensors by NCCL",
 )
 RECORDED_WARNINGS = Patch(

@@ -13,13 +13,16 @@ from typing import Any, NamedTuple
 
 import torch
 from torch.nn.modules.batchnorm import _NormBase
-from torch.utils import _device, _python_dispatch
+from torch.utils import _device, _python_dispatch, _pytree
 
 COMPILER = "torch._dynamo"
 """The module that the first optimizer imports."""
 
-OPEN_ARCHIVE = "_open_zipfile_writer"
-"""The function of ``torch.serialization`` with which ``torch.save`` opens its file."""
+FILE_OPENERS = "_open_zipfile_writer", "_open_file_like"
+"""The functions of ``torch.serialization`` that open a file for each format of ``torch.save``.
+
+The second also takes a mode, and serves ``torch.load`` too.
+"""
 
 RUN_BACKWARD = "_engine_run_backward"
 """Name of the Python function through which every backward pass enters the autograd engine."""
@@ -95,6 +98,15 @@ NormBase = _NormBase
 UNSAFE_VIEW = torch.ops.aten._unsafe_view.default
 """The view operator that ``matmul`` and ``reshape`` apply to their temporaries."""
 
+TO_COPY = torch.ops.aten._to_copy.default
+"""The operator behind ``Tensor.to``."""
+
+DispatchMode = _python_dispatch.TorchDispatchMode
+"""Base class of modes that see every ATen operator."""
+
+list_leaves: Callable[[Any], list[Any]] = _pytree.tree_leaves
+"""Return the values in nested lists, tuples and dicts."""
+
 
 def name_arguments(operator: Any, args: Any, kwargs: Any) -> dict[str, Any]:
     """Return the given arguments of an ATen operator by name."""
@@ -106,6 +118,13 @@ def mutates(operator: object) -> bool:
     """Return whether an ATen operator writes to one of its arguments."""
     schema = getattr(operator, "_schema", None)
     return schema is not None and bool(schema.is_mutable)
+
+
+def list_written(operator: Any, args: Any, kwargs: Any) -> list[Any]:
+    """Return the arguments to which an ATen operator writes."""
+    given = name_arguments(operator, args, kwargs)
+    aliased = [argument for argument in operator._schema.arguments if argument.alias_info]
+    return [given.get(argument.name) for argument in aliased if argument.alias_info.is_write]
 
 
 @contextmanager
