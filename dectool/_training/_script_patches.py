@@ -59,6 +59,19 @@ SPAWNED_LOCKS = Patch(
     "queues and locks.",
     _SCRIPT,
 )
+SHARED_WAITS = Patch(
+    (
+        *_name_all("multiprocessing.connection", "wait Connection._recv Connection._send"),
+        *_name_all("multiprocessing.queues", "Queue.get Queue.put JoinableQueue.put"),
+        "multiprocessing.queues.Queue.join_thread",
+        "multiprocessing.synchronize.Condition.wait_for",
+        "multiprocessing.managers.BaseProxy._callmethod",
+        "multiprocessing.process.BaseProcess.join",
+    ),
+    "Lets the other simulated ranks run while a worker of `spawn` waits at an object that they "
+    "share, and raises if nothing can end the wait.",
+    _SCRIPT,
+)
 FABRIC_LAUNCH = Patch(
     tuple(f"lightning{dot}fabric.fabric.Fabric._validate_launched" for dot in "._"),
     "Launches Fabric on first use, for scripts that are written for `fabric run`.",
@@ -108,15 +121,21 @@ CLOCKS = Patch(
 
 # -- files, and ranks that restart -------------------------------------------------------------
 
+NATIVE_WRITERS = _name_all(
+    "torch._C", "PyTorchFileWriter.__init__ ScriptModule.save ScriptModule._save_for_mobile"
+)
+"""PyTorch's methods that write a model to a path from native code."""
+
 MODEL_WRITERS = Patch(
     (
         *_name_all("torch", "save export.save nn.Module.state_dict"),
-        "safetensors.torch.save_file",
+        *NATIVE_WRITERS,
+        *_name_all("safetensors", "torch.save_file numpy.save_file"),
         *_name_all("numpy", "save savez savez_compressed savetxt"),
         f"{PLANNERS}.DefaultSavePlanner.create_local_plan",
     ),
     "Notices when one rank's model is saved while the ranks' models differ, to repeat the last "
-    "save with their mean, or to write the mean beside it.",
+    "save with their mean, or to write the mean beside it, and to name the files that lack it.",
     _SCRIPT,
 )
 FILES = Patch(

@@ -48,7 +48,10 @@ _CACHE_VARIABLES = (
 )
 _LIBRARIES = ("huggingface", "torch", "torch_extensions")
 """The directories in ~/.cache whose files native code reads."""
-_WRAPPERS = ("_dry_files", "_file_routes", "_last_save", "_overlay", "_patching", "_writers")
+_WRAPPERS = (
+    *("_dry_files", "_exports", "_file_routes", "_last_save"),
+    *("_overlay", "_patching", "_writers"),
+)
 """The modules through which a script's own calls pass."""
 _FOR_SCRIPTS = ("compat", "integrations.lightning", "integrations.transformers")
 """The parts of dectool whose files are the script's."""

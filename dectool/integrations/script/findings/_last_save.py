@@ -35,7 +35,7 @@ from dectool._user_code._files import WRITES, to_absolute
 from dectool.integrations.script import _state
 from dectool.integrations.script._user_lines import calling_line
 from dectool.integrations.script.clock import _clock
-from dectool.integrations.script.findings import _saving
+from dectool.integrations.script.findings import _exports, _saving
 from dectool.integrations.script.findings._saved_weights import (
     Contents,
     has_weights_in_bytes,
@@ -129,8 +129,10 @@ def _follow_files(event: str, args: tuple[Any, ...]) -> None:
         with suppress(OSError):  # the working directory may be gone
             if (path := to_absolute(args[0])) and not _is_internal_call():
                 _files[path] = _File(calling_line())
+                _exports.note_write(path)
     elif event in ("os.link", "os.rename"):
         old, new = (f"{to_absolute(path)}" for path in args[:2])
+        _exports.note_move(old, new)
         for path, file in [*_files.items()]:
             if f"{path}/".startswith(f"{old}/"):
                 _files[new + path.removeprefix(old)] = file
@@ -162,6 +164,7 @@ def watch_save(value: Any, file: Any, format: Format | None) -> Iterator[None]:
         yield
         return
     with _clock.pause_timing():
+        _exports.note_write(file)
         steppers = _find_steppers(rank)
         contents = inspect_value(value, steppers) if steppers else None
         if averaged := [o._stepper for o in rank.optimizers if o._is_averaged]:
@@ -252,7 +255,7 @@ def save_mean(rank: _state.RankContext) -> bool:
         all_written = {path for paths in allgather_json(rank, written) for path in paths}
         left = [path for path in files if path not in all_written and due[path] == rank.comm.rank]
         beside = _write_beside(left, steppers)
-    _report(rank, written, beside)
+    _report(rank, written, beside, all_written)
     if files and len(beside) == len(left):
         saves: list[_File | _Save] = [*files.values(), *_saves.values()]
         _saving.forget_saves(rank, {save.line for save in saves})
@@ -376,16 +379,26 @@ def _link(source: str, target: str) -> bool:
     return False
 
 
-def _report(rank: _state.RankContext, written: Sequence[str], beside: Sequence[str]) -> None:
-    """Say in one message where the mean is."""
+def _report(
+    rank: _state.RankContext, written: Sequence[str], beside: Sequence[str], all_written: set[str]
+) -> None:
+    """Say in one message where the mean is, and which of this rank's files lack it."""
     texts = []
     if written:
         texts.append(f"saved {', '.join(written)} again, with the mean of the ranks' models")
     if beside:
         means = ", ".join(path + _SUFFIX for path in beside)
         texts.append(f"left {', '.join(beside)} unchanged, and saved the mean model as {means}")
-    if texts:
-        _tell(rank, "; it ".join(texts))
+    if not texts:
+        return
+    text = "; it ".join(texts)
+    if others := _exports.find_exports(rank, all_written):
+        text += (
+            ". Its other files of tensors or arrays since its last step hold one replica, not the "
+            f"mean: {', '.join(others)}. To export the mean, load it from the saved file, or write "
+            "them within `with model.averaged():` on all ranks"
+        )
+    _tell(rank, text)
 
 
 def _tell(rank: _state.RankContext, text: str) -> None:

@@ -1,12 +1,13 @@
 """Watches the functions with which scripts save models.
 
 Each of them still writes exactly what it was given. Before it does, ``_saving`` notes whose weights
-are saved, and ``_last_save`` how to repeat the save.
+are saved, ``_last_save`` how to repeat the save, and ``_exports`` which file is written.
 """
 
 from __future__ import annotations
 
 import os
+import pkgutil
 from collections.abc import Callable
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
@@ -14,14 +15,14 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import torch
 
-from dectool._training._script_patches import MODEL_WRITERS
+from dectool._training._script_patches import MODEL_WRITERS, NATIVE_WRITERS
 from dectool._training.replay._file_routes import locate
 from dectool._utils._patches import PLANNERS
 from dectool._utils._unpickling import unpickle_tensors
 from dectool.communicator import _ambient, when_imported
 from dectool.errors import UnsupportedOperation
 from dectool.integrations.script import _state
-from dectool.integrations.script.findings import _last_save, _saving
+from dectool.integrations.script.findings import _exports, _last_save, _saving
 
 if TYPE_CHECKING:
     from torch.distributed.checkpoint.default_planner import DefaultSavePlanner
@@ -85,7 +86,10 @@ def _watch_numpy(name: str, suffix: str) -> None:
         if isinstance(file, (str, os.PathLike)):
             file = os.fsdecode(file).removesuffix(suffix) + suffix
         with _last_save.watch_save([*args[1:], *named.values()], file, None):
-            return save(*args, **named)
+            result = save(*args, **named)
+        if isinstance(file, str):  # the content of a text file would not tell
+            _exports.note_write(file, has_arrays=True)
+        return result
 
 
 def _watch_export(module: ModuleType) -> None:
@@ -96,6 +100,16 @@ def _watch_export(module: ModuleType) -> None:
     def watched(ep: Any, f: object, **named: object) -> object:
         with _last_save.watch_save(ep.state_dict, f, None):
             return save(ep, f, **named)
+
+
+def _watch_native(owner: object, name: str) -> None:
+    """Wrap a writer whose second argument is a path, which it opens without an audit event."""
+    write = getattr(owner, name)
+
+    @MODEL_WRITERS.replace(owner, name)
+    def watched(*args: object, **named: object) -> object:
+        _exports.note_write(args[1] if len(args) > 1 else named.get("filename"))
+        return write(*args, **named)
 
 
 def _watch_state_dict() -> None:
@@ -115,7 +129,11 @@ def install() -> None:
     for name, suffix in _NUMPY_SUFFIXES.items():
         _watch_numpy(name, suffix)
     _watch_export(torch.export)
+    for path in NATIVE_WRITERS:
+        owner, _, name = path.rpartition(".")
+        _watch_native(pkgutil.resolve_name(owner), name)
     _watch_state_dict()
     _ambient.after_update.append(_last_save.note_update)
     when_imported(PLANNERS, _watch_planner)
     when_imported("safetensors.torch", lambda module: _watch(module, "save_file", module.load))
+    when_imported("safetensors.numpy", lambda module: _watch_native(module, "save_file"))
