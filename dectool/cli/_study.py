@@ -23,10 +23,9 @@ from dectool._studies._compare_arguments import CompareArguments
 from dectool._utils._text import listing
 from dectool.backends.devices._visibility import has_device
 from dectool.cli import _script_probe, _script_survey, _specs as specs
-from dectool.cli._errors import describe
 from dectool.comparison import Comparison
 from dectool.comparison._run import count_steps
-from dectool.integrations.script._real_gpu import find_preset, select_device
+from dectool.integrations.script._real_gpu import find_preset, lacks_gpu, select_device
 from dectool.integrations.script._state import Options, Trial
 
 DEFAULT_GPU = "a100"
@@ -100,7 +99,8 @@ class StudyRequest:
         return dectool.compare(strategies, self.subject, **arguments)
 
     def _needs_gpu(self, error: Exception) -> bool:
-        return self._may_assume_gpu and "--cuda-is-cpu" in describe(error)
+        # Even a script that has trained may be repeated, since a study diverts its writes.
+        return self._may_assume_gpu and lacks_gpu(error)
 
     def _run_probe(self, strategies: Sequence[str], limits: Trial | None = None) -> Comparison:
         execute = functools.partial(_script_probe.run_probe, limits or _script_probe.QUICK)

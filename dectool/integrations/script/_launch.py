@@ -27,6 +27,7 @@ from dectool._utils._processes import pause_collection, start_method
 from dectool._utils._system import require_posix
 from dectool._utils._torch_versions import noting_untested_torch
 from dectool._utils._warnings import get_category
+from dectool.backends.devices._visibility import visible
 from dectool.communicator._supervision import cleanup_on_sigterm
 from dectool.errors import AdviceWarning, ArgumentError, ArgumentTypeError
 from dectool.integrations.script import _real_gpu, _source
@@ -74,8 +75,8 @@ def run_script(
             On MPI, ``"ddp"`` is PyTorch's own too, over Gloo or NCCL.
         cuda_is_cpu: Whether the script sees one virtual GPU per local rank, and runs on the CPU.
         device: Where simulated ranks compute: "cpu", or "cuda" or "cuda:1" for one real GPU that
-            they share. By default, a script that fails for the lack of a GPU starts again on the
-            first one, unless the virtual GPU was chosen.
+            they share. By default, a script that fails for the lack of a GPU before it has trained
+            starts again on the first one, unless the virtual GPU was chosen.
         compat: "bluefog" or "bagua", if the script imports that library.
         backend: "sim", "mpi", "elastic", or a :class:`dectool.Elastic` with options.
         curve: Whether the report gets ``curves``, with the training loss of each step.
@@ -267,9 +268,12 @@ def launch_on(
         return launch(options, n, backend, chosen, last=last)
     except Exception as error:
         has_choice = device is not None or options.cuda_is_cpu or backend not in SIMULATED
-        if has_choice or not _real_gpu.needs_card(error):
+        if has_choice or not _real_gpu.lacks_gpu(error) or not visible(os.environ):
             raise
         if list_gpus(settings.get("compute"), count_ranks(n, settings)):
+            raise
+        if _real_gpu.has_trained(error):
+            error.add_note("the script has trained, so it is not started again with --device cuda")
             raise
     print("the script needs CUDA, so it starts again with --device cuda", file=sys.stderr)
     return launch_on("cuda", options, n, backend, settings)
@@ -405,7 +409,8 @@ def _launch_here(
         arguments = options, directory
         # A script has global state, so each simulated rank needs its own process.
         backend = "sim-processes" if simulated else backend
-        result = run(program, size, backend=backend, args=arguments, **settings)
+        with _real_gpu.marking_errors(directory):
+            result = run(program, size, backend=backend, args=arguments, **settings)
     # Each rank's result of run_rank, or None if it has returned none.
     ranks = result.values
     # Ignore the ranks that have left an elastic run early, unless all have.

@@ -34,6 +34,7 @@ from dectool.errors import BackendError, ContractError, DectoolError
 from dectool.integrations.script import (
     _child_processes,
     _file_calls,
+    _gpu_requests,
     _mpi4py,
     _real_gpu,
     _source,
@@ -173,6 +174,8 @@ def _patch_torch(options: Options, own_group: bool) -> None:
         from dectool.integrations.script.gpu import _shared_gpu
 
         _shared_gpu.install()
+    elif options.simulated:
+        _gpu_requests.install()
     if options.simulated and options.strategy is None:
         _training.announce_forward_passes()
     if options.strategy is not None:
@@ -298,6 +301,8 @@ def run_rank(comm: Communicator, options: Options, directory: str | None) -> Obs
             raise _stop.begin_unwinding() from None
         if options.device:
             _real_gpu.refuse_full_card(error, comm.size)
+        elif options.simulated and not options.cuda_is_cpu:
+            _gpu_requests.note_failure(error)
         explain(error, options)
         _explain_difference(error, rank)
         raise

@@ -5,7 +5,9 @@ from __future__ import annotations
 import functools
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from dectool._solve.arguments._device import DeviceError, find_gpu, name_device
@@ -16,6 +18,10 @@ from dectool.integrations.script._state import SIMULATED, Options
 
 if TYPE_CHECKING:
     from dectool.sim import GPU
+
+LACKS_GPU = "lacks_gpu"
+HAS_TRAINED = "has_trained"
+"""The facts that ``_gpu_requests.py`` notes: the names of files, and of attributes of an error."""
 
 
 def select_device(
@@ -87,10 +93,26 @@ def find_preset(device: str) -> GPU:
     return GPU.preset(preset)
 
 
-def needs_card(error: Exception) -> bool:
-    """Return whether a simulated script has failed for the lack of a GPU, and there is one."""
-    texts = str(error), *getattr(error, "__notes__", ())
-    return any("--cuda-is-cpu" in text for text in texts) and bool(visible(os.environ))
+@contextmanager
+def marking_errors(directory: str | None) -> Iterator[None]:
+    """Give an error of the run in the block what the ranks have noted in their directory."""
+    try:
+        yield
+    except Exception as error:
+        for fact in (LACKS_GPU, HAS_TRAINED):
+            if directory and Path(directory, fact).exists():
+                vars(error)[fact] = True
+        raise
+
+
+def lacks_gpu(error: Exception) -> bool:
+    """Return whether a simulated script has failed with this error for the lack of a GPU."""
+    return LACKS_GPU in vars(error)
+
+
+def has_trained(error: Exception) -> bool:
+    """Return whether any rank of a simulated script had trained before this error."""
+    return HAS_TRAINED in vars(error)
 
 
 def refuse_full_card(error: Exception, size: int) -> None:

@@ -34,7 +34,7 @@ from dectool.communicator._timeline import Number
 from dectool.communicator.operations._membership import Membership
 from dectool.errors import AdviceWarning, ArgumentError, ContractError
 from dectool.integrations import _loss_scale
-from dectool.integrations.script import _state
+from dectool.integrations.script import _gpu_requests, _state
 from dectool.integrations.script._report import RankReport
 from dectool.integrations.script._user_lines import is_in_source, package
 from dectool.integrations.script.clock import _clock
@@ -291,6 +291,7 @@ def _check_framework(rank: _state.RankContext) -> None:
                 fix = "create the Accelerator or TrainingArguments for several processes"
             if not rank.options.cuda_is_cpu and not torch.cuda.is_available():
                 fix = f"without a GPU, run the script with --cuda-is-cpu, or {fix} on CPUs"
+            _gpu_requests.note_fallback()
             raise ContractError(
                 f"{name} has fallen back to one process, so the {rank.comm.size} ranks would train "
                 f"independent copies on the same data; {fix}"
@@ -315,6 +316,7 @@ def check_strategy(rank: _state.RankContext, what: str) -> None:
         fix = "it has not communicated at all, so turn on its distributed mode"
         if not rank.options.cuda_is_cpu and not torch.cuda.is_available():
             fix += ", or pass --cuda-is-cpu if it needs GPUs for that"
+        _gpu_requests.note_fallback()
     raise ContractError(
         f"--strategy had no effect on rank {rank.comm.rank}: the script {what} training a "
         f"DistributedDataParallel or FSDP model, or reducing its gradients; {fix}"

@@ -253,7 +253,8 @@ def _has_started_cuda() -> bool:
 
 def _advice(error: Exception, options: Options) -> str | None:
     """Return the fix for an error about a missing library or GPU, if it is one."""
-    text = str(error)
+    # The path of a missing file may have any words.
+    text = str(error.strerror if isinstance(error, OSError) and error.filename else error)
     missing = (error.name or "").partition(".")[0] if isinstance(error, ImportError) else None
     if missing in LIBRARIES and missing != options.compat:
         return f"run the script with --compat {missing}"
