@@ -33,6 +33,7 @@ from dectool._user_code._imported_inputs import (
     note_input,
 )
 from dectool._user_code._path_tests import digest_test, find_tester, is_test, report_tests
+from dectool._user_code._sqlite_files import find_log, is_empty_log, parse_database
 from dectool._utils._installed import is_installed
 from dectool._utils._origin import is_dectool
 from dectool._utils._patches import NAMED_IMPORTS
@@ -212,7 +213,7 @@ class ReadFiles:
         counts_source = self._with_sources and caller.f_globals.get("__name__") != "tokenize"
         if (path.endswith((".py", ".pyc")) and not counts_source) or path.startswith(_NO_DATA):
             return
-        is_missing = event == "open" and not os.path.exists(path)
+        is_missing = event not in EVENTS and not os.path.exists(path)
         is_search = event in EVENTS
         if (self._only_users or is_missing or is_search) and not _is_users_call(caller):
             return
@@ -232,6 +233,10 @@ class ReadFiles:
             self._note_contents(path)
         if path in self.digests:
             self._announce(path, self.digests[path])
+        if event == "sqlite3.connect" and not is_missing:
+            log = find_log(path)
+            self.digests[log] = digest(log)
+            self._announce(log, self.digests[log])
 
     def _is_full(self) -> bool:
         return len(self.digests) - self._test_count >= MOST_FILES
@@ -331,6 +336,9 @@ def _audit(event: str, args: tuple[Any, ...]) -> None:
         caller = sys._getframe(1)
         if event in EVENTS:
             name = read_search(event, args, caller)
+        elif event == "sqlite3.connect":
+            database = parse_database(os.fsdecode(args[0]))
+            name = os.path.normpath(database.path) if database else None
         else:
             name = os.path.normpath(os.fsdecode(args[1] if event == "os.rename" else args[0]))
         if name is None:
@@ -416,6 +424,8 @@ def digest(path: str) -> str:
     """Return a file's hash, or the size and date of a large one; empty if it cannot be read."""
     if is_variable(path):
         return digest_variable(path)
+    if is_empty_log(path):
+        return ""
     with suppress(OSError):
         return _read_digest(path)
     return ""

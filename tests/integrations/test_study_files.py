@@ -1,13 +1,15 @@
 """A study changes no file of the user's, and does not continue the user's training."""
 
+import json
 import pickle
 import sqlite3
 import textwrap
-from contextlib import closing
+from contextlib import ExitStack, closing
 
 import pytest
 
 import dectool
+from dectool._user_code._files import digest, find_edited
 from dectool.errors import ContractError
 from tests.integrations.launch import written
 
@@ -188,8 +190,61 @@ def test_a_run_has_its_own_copy_of_each_database(home):
         database.executescript(script)
         for suffix in ("", "-wal"):
             (home / f"open.db{suffix}").copy(home / f"log.db{suffix}")
-    study(home, before, after)
+    [run] = study(home, before, after)
     assert not (home / "new.db").exists()
+    assert sorted(path.name for path in run.rglob("*.db")) == [
+        *("a b.db", "log.db", "near.db", "new.db")
+    ]
+
+
+OPENED = {
+    "home/absolute.db": "read(pathlib.Path(home, 'absolute.db'))",
+    "code/relative.db": "read(b'relative.db')",
+    "home/read only%.db": "read(f'file://localhost{home}/read%20only%25.db?mode=ro', uri=True)",
+    "home/immutable.db": "read('file:../home/immutable.db?immutable=1', uri=True)",
+    "home/target.db": "read('link.db')",
+    "home/live.db": "read(f'{home}/live.db')",
+    "home/direct.db": "sqlite3.Connection(f'file:{home}/direct.db?mode=ro', uri=True)",
+    "home/attached.db": "read('').execute(f'attach \"{home}/attached.db\" as other')",
+    "home/bound.db": "read('').execute('attach ? || ? as other', (home, '/bound.db'))",
+    "home/child.db": "(child := Process(target=read, args=[f'{home}/child.db'])).start()",
+    "home/missing.db": "sqlite3.connect(f'{home}/missing.db')",
+    "code/missing.db": "sqlite3.connect('missing.db')",
+}
+"""By database, the line that opens it."""
+
+
+def test_each_database_that_a_run_opens_is_its_input_and_leaves_no_copy(home):
+    before = """
+    import pathlib, sqlite3
+    from multiprocessing import Process
+
+    def read(name, **options):
+        database = sqlite3.connect(name, **options)
+        assert not name or database.execute("select x from data").fetchall() == [(1,)]
+        return database
+    """
+    before = "\n".join([textwrap.dedent(before), *OPENED.values(), "child.join()"])
+    (home.parent / "code/link.db").symlink_to(home / "target.db")
+    with ExitStack() as stack:
+        databases = {}
+        for name in (name for name in OPENED if "missing" not in name):
+            databases[name] = stack.enter_context(closing(sqlite3.connect(home.parent / name)))
+            # While these stay open, their rows are only in their logs.
+            if name in ("home/live.db", "home/target.db"):
+                databases[name].execute("pragma journal_mode=wal")
+            databases[name].executescript("create table data (x); insert into data values (1);")
+        [run] = study(home, before, "")
+        assert not [path for path in run.rglob("*.db*") if path.stat().st_size]
+        inputs = json.loads((run / "result.json").read_text())["outcome"]["inputs"]
+        inputs = {path: known for path, known in inputs.items() if ".db" in path}
+        assert not find_edited(inputs)
+        for name in OPENED:
+            database = databases.get(name) or sqlite3.connect(home.parent / name)
+            stack.callback(database.close)
+            database.executescript("create table more (x);")
+            assert find_edited(inputs).startswith(str(home.parent / name)), name
+            inputs = {path: digest(path) for path in inputs}
 
 
 @pytest.mark.parametrize(

@@ -3,8 +3,10 @@
 import functools
 import glob
 import os
+import sqlite3
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import cloudpickle
@@ -105,6 +107,24 @@ def test_a_new_file_is_an_edit_only_if_the_loader_would_find_it(kind, tmp_path):
     np.save("data/b.npy", 1.0)
     assert compare(problem, tmp_path).isdisjoint(stored)
     assert_scale(problem, 2)
+
+
+@pytest.mark.parametrize("name", ["data/a b.db", "file:data/a%20b.db?mode=ro"])
+@pytest.mark.parametrize("journal", ["delete", "wal"])
+def test_a_database_is_an_input_by_its_path_or_uri_with_its_log(name, journal, tmp_path):
+    def query():
+        with closing(sqlite3.connect(name, uri=True)) as database:
+            return database.execute("select x from scale").fetchone()[0]
+
+    with closing(sqlite3.connect("data/a b.db")) as database:
+        database.execute(f"pragma journal_mode={journal}")
+        database.executescript("create table scale (x); insert into scale values (1);")
+        problem = scaled(query)
+        stored = compare(problem, tmp_path)
+        assert compare(problem, tmp_path) == stored
+        database.executescript("update scale set x = 2;")
+        assert compare(problem, tmp_path).isdisjoint(stored)
+        assert_scale(problem, 2)
 
 
 def test_a_folder_with_too_many_names_is_not_checked(tmp_path, monkeypatch):

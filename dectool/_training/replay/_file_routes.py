@@ -412,7 +412,7 @@ _ROUTES: dict[str, list[tuple[str, _Call, tuple[str, ...]]]] = {
         ("serialize_file", _save, ("tensor_dict", "filename")),
         ("safe_open", _load_model, ("filename",)),
     ],
-    "sqlite3": [("connect", _databases.connect, ("database",))],
+    "sqlite3": [("connect", functools.partial(_databases.connect, _real_files), ("database",))],
     "cv2": [("imwrite", _write, ("filename",)), ("imread", _load, ("filename",))],
 }
 """By module, its functions with their routes and the names of their leading arguments."""

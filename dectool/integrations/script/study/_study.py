@@ -20,6 +20,7 @@ import numpy as np
 
 from dectool._studies._arguments import filled, placeholders
 from dectool._studies._trial import Outcome
+from dectool._training.replay import _databases
 from dectool._training.retiming._log import RunLog
 from dectool._training.retiming._recording import logging_run
 from dectool._training.studies._loss_scales import FirstLoss
@@ -132,8 +133,8 @@ class ScriptRunner(Trainable):
                     options = self._options(strategy, values, settings["seed"], run, work)
                     # A single-use fork of a server with the right patches needs no new process.
                     if _prepared is not None and _prepared == self._select_patches(settings):
-                        return _run(options, work, dict(settings))
-                    return call_in_new_process(_run, options, work, dict(settings))
+                        return _run(options, self.origin, work, dict(settings))
+                    return call_in_new_process(_run, options, self.origin, work, dict(settings))
             except Exception as error:
                 # Read the output before the directory is removed; the run may not have written any.
                 with suppress(OSError):
@@ -142,6 +143,8 @@ class ScriptRunner(Trainable):
                     if lines := text.strip().splitlines():
                         error.add_note(f"the last line of rank 0 was: {lines[-1][-200:]}")
                 raise
+            finally:
+                _databases.delete_unchanged_copies(run)
 
     def describe(self, metrics: Metrics, outcome: Outcome) -> dict[str, Any]:
         """Return what a run shows about the script, in a form for JSON.
@@ -236,8 +239,8 @@ def _prepare(options: Options) -> None:
         _prepared = options
 
 
-def _run(options: Options, work: Path, settings: dict[str, Any]) -> Outcome:
-    """Run a script in the directory ``work``, and return its outcome in the form that is stored.
+def _run(options: Options, origin: Path, work: Path, settings: dict[str, Any]) -> Outcome:
+    """Run a script in the mirror ``work`` of ``origin``; return its outcome as it is stored.
 
     The outcome has each rank's log, digests of the files that were read, the warnings, and what is
     needed to time the run for another network. This process is patched, so it must end afterwards.
@@ -262,8 +265,8 @@ def _run(options: Options, work: Path, settings: dict[str, Any]) -> Outcome:
     warned += re.findall(r"(?:Runtime|Advice)Warning: (.*)", printed)[:_WARNINGS]
     # The inputs, whose digests tell later whether the stored run is outdated.
     read = {path for observed in ranks for path in observed.read} - written
-    # A file that was edited during the run may not be the one that it has read.
-    inputs = {path: digest(path) if _is_older(path, start) else "edited" for path in sorted(read)}
+    read |= _databases.list_inputs(work.parents[1], work.parent, origin.parent)
+    inputs = {path: _digest_as_read(path, start) for path in sorted(read)}
     logs = {
         str(rank): {
             # Flattened rows of cumulative costs, then of (step, loss). "first" counts the steps
@@ -318,6 +321,10 @@ def _store_timing(
     return {**store_timing(log, tapes, settings, warning), "printed": printed}
 
 
-def _is_older(path: str, moment: float) -> bool:
-    """Return whether a file has not been modified since a time; a missing one has not."""
-    return not os.path.exists(path) or not moment < os.path.getmtime(path) <= time.time()
+def _digest_as_read(path: str, start: float) -> str:
+    """Return the digest of an input of a run that began at a time [s since the epoch]."""
+    known = digest(path)
+    # A file that was edited during the run may not be the one that it has read.
+    if known and os.path.exists(path) and start < os.path.getmtime(path) <= time.time():
+        return "edited"
+    return known
