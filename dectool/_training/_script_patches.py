@@ -72,6 +72,12 @@ SHARED_WAITS = Patch(
     "share, and raises if nothing can end the wait.",
     _SCRIPT,
 )
+ABANDONED_THREADS = Patch(
+    ("threading._thread_shutdown",),
+    "Ends a worker of `spawn` without waiting for the threads that the script has started before "
+    "that call, which belong to the parent.",
+    "a script that calls `spawn`",
+)
 FABRIC_LAUNCH = Patch(
     tuple(f"lightning{dot}fabric.fabric.Fabric._validate_launched" for dot in "._"),
     "Launches Fabric on first use, for scripts that are written for `fabric run`.",

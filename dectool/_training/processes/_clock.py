@@ -229,6 +229,18 @@ class RemoteClock(CollectiveClock):
         """Let the ranks run whose clocks are behind this one."""
         self.peer.apply(_catch_up, self.mirror, self.stopwatch.collect())
 
+    def give_way(self) -> None:
+        """Let all other events up to this clock happen; the ranks that await others then look."""
+        self.peer.apply(_give_way, self.mirror)
+
+    def await_others(self, deadline: float) -> bool:
+        """Advance to the next instant at which something happens, but not past a time [s].
+
+        Returns:
+            Whether nothing can happen, since all ranks wait; the clock then stays.
+        """
+        return cast(bool, self.peer.apply(_await_others, self.mirror, deadline))
+
     @contextmanager
     def taking_turn(self) -> Iterator[None]:
         """Run a block at the rank's time, before or after those of other ranks, never with them."""
@@ -354,6 +366,17 @@ def _charge(clock: SimClock, seconds: float) -> None:
 
 def _look_ahead(clock: SimClock, seconds: float) -> None:
     clock._engine.look_ahead(clock._task, seconds)
+
+
+def _give_way(clock: SimClock) -> None:
+    clock._engine.give_way(clock._task)
+
+
+def _await_others(clock: SimClock, deadline: float) -> bool:
+    is_idle = clock._engine.await_others(clock._task, deadline)
+    if (seconds := clock._engine.env.now - clock._task.clock) > 0.0:
+        clock.elapse(seconds)
+    return is_idle
 
 
 def _catch_up(clock: SimClock, seconds: float) -> None:

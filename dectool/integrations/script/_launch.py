@@ -104,7 +104,9 @@ def run_script(
         - With ``torch.multiprocessing.spawn``, all ranks run the code before the call, and only the
           first runs the code after it. All get the first rank's arguments; tensors and queues among
           them are shared, which needs one node. The call returns when the workers are done, even
-          with ``join=False``, so collect large results with a ``Queue``, not a ``SimpleQueue``.
+          with ``join=False``, so collect large results with a ``Queue``, or in a thread that starts
+          before the call. A worker that waits for the parent gets an error, but one that trains
+          until the parent stops it never ends.
           Lightning's ``Fabric`` may start the ranks too, but ``multiprocessing.Process`` may not.
         - A rank's children are forked, except on macOS. A spawned child of a script without a main
           guard gets its definitions by value, so the globals that they use must be picklable.
@@ -128,7 +130,8 @@ def run_script(
 
         - ``time.sleep`` advances the clock without waiting. The workers of a ``DataLoader`` take
           their measured time, and other threads take none. ``time.process_time`` and the timeouts
-          of threads, queues and sockets stay real.
+          of threads and sockets stay real. So do those of queues and locks, unless the workers of
+          ``spawn`` share them, and those of a ``Manager``'s barriers and conditions.
         - ``torch.cuda`` reports an 80 GB A100 or the simulated GPU, and the memory of the process.
           Events read the simulated clock, ``torch.compile`` runs eagerly, and
           ``torch.cuda.manual_seed`` has no effect. Memory pools, custom allocators and

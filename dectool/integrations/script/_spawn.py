@@ -6,34 +6,34 @@ parent, and the others only serve as its workers, so what follows the call happe
 
 from __future__ import annotations
 
-import functools
+import io
 import itertools
-import math
+import linecache
 import multiprocessing
 import multiprocessing.synchronize
 import pickle
+import re
 import sys
+import threading
 import traceback
 import types
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from multiprocessing.context import set_spawning_popen
 from multiprocessing.reduction import ForkingPickler
 from multiprocessing.resource_sharer import DupFd
-from queue import Empty
-from typing import Any
+from typing import Any, NamedTuple, final
 
 import torch.distributed as dist
 import torch.multiprocessing
 
-from dectool._training._script_patches import FABRIC_LAUNCH, SPAWN, SPAWNED_LOCKS
+from dectool._training._script_patches import ABANDONED_THREADS, FABRIC_LAUNCH, SPAWN, SPAWNED_LOCKS
 from dectool._training._tensors import find_leaves
 from dectool._utils._unpickling import unpickle
 from dectool.communicator import when_imported
 from dectool.errors import ArgumentError, UnsupportedOperation
-from dectool.integrations.script import _state
+from dectool.integrations.script import _shared_objects, _state, _waits
 from dectool.integrations.script._user_lines import is_in_source, is_scripts, package
-from dectool.integrations.script.clock import _clock
 from dectool.integrations.script.distributed import _store
 
 _numbers = itertools.count()
@@ -42,14 +42,47 @@ _workers: Sequence[int] = ()
 _has_locks = False
 """Whether the script has created a queue or a lock that its workers may need."""
 
+_HELPERS = r"\b(Thread|Timer|Process|Pool|\w+Executor)\b"
+"""Matches the source of a script that starts threads or processes of its own."""
+_SIGNALS = r"\.(set|put|put_nowait|send|send_bytes|release)\("
+"""Matches code that may end a wait of a worker."""
+
+
+class _Call(NamedTuple):
+    """What a worker runs.
+
+    Attributes:
+        inherited: The function's global queues, locks and pipes, which a fork would share.
+        shared: All such objects in the other fields; it is filled while those are pickled.
+    """
+
+    fn: Callable[..., object]
+    args: Sequence[object]
+    inherited: dict[str, object]
+    shared: list[object]
+
+
+@final
+class _CallPickler(ForkingPickler):
+    """Lists the objects that it pickles for two processes to share."""
+
+    def __init__(self, file: io.BytesIO, shared: list[object]) -> None:
+        super().__init__(file)
+        self._shared = shared
+
+    def reducer_override(self, value: object) -> Any:
+        if isinstance(value, _shared_objects.KINDS):
+            self._shared.append(value)
+        return NotImplemented
+
 
 def _spawn(
     fn: Callable[..., object],
     args: Sequence[object] = (),
     nprocs: int = 1,
     join: bool = True,
-    *_: object,
-    **__: object,
+    daemon: bool = False,
+    start_method: str = "spawn",
 ) -> types.SimpleNamespace | None:
     """Replace ``torch.multiprocessing.spawn``: run ``fn`` on the ranks that already exist.
 
@@ -69,33 +102,87 @@ def _spawn(
         )
     store = _store.shared()
     index = members.index(comm.rank)
+    runners = _list_runners()
     while index:  # a worker serves until it gets the empty job of dismiss()
         key = f"spawn/{next(_numbers)}/{comm.rank}"
-        _clock.wait_until(functools.partial(store.check, [key]), math.inf)
-        if not (job := store.get(key)):
+        _waits.wait_for_keys([key])
+        if not (message := store.get(key)):
+            _abandon(runners)
             raise _state.Dismissed
-        authkey, call = unpickle(job, "script store")  # the call is readable once the key is set
+        # The call is readable once the key is set.
+        authkey, _waits.job, pickled = unpickle(message, "script store")
         # As in a child process: it opens the parent's shared tensors and managers.
         multiprocessing.current_process().authkey = authkey
         # If the parent could not pickle its arguments, this rank uses its own.
-        _run_worker(index, *(unpickle(call, "script store") or (fn, args)))
+        _run_worker(index, unpickle(pickled, "script store") or _Call(fn, args, {}, []))
+        _waits.take_turn()
         store.set(f"{key}/done", "")
     # Only the parent gets here. dismiss() later releases these workers.
     _workers = members[1:]
-    calls = [_pickle(fn, args) for _ in _workers]  # a descriptor can be fetched only once
+    _waits.job = _describe_job(nprocs, join)
+    names = getattr(fn, "__globals__", {}) if start_method == "fork" else {}
+    inherited = {name: one for name, one in names.items() if isinstance(one, _shared_objects.KINDS)}
+    call = _Call(fn, args, inherited, [])
+    calls = [_pickle(call) for _ in _workers]  # a descriptor can be fetched only once
+    if not (_workers or join):
+        with suppress(UnsupportedOperation):  # this only lists the shared objects
+            _pickle(call)
     number = next(_numbers)
-    for worker, call in zip(_workers, calls, strict=True):
-        job = pickle.dumps((bytes(multiprocessing.current_process().authkey), call))
-        store.set(f"spawn/{number}/{worker}", job)
-    _run_worker(0, fn, args)
-    done = [f"spawn/{number}/{worker}/done" for worker in _workers]
-    _clock.wait_until(functools.partial(store.check, done), math.inf)
+    _waits.take_turn()
+    for worker, pickled in zip(_workers, calls, strict=True):
+        authkey = bytes(multiprocessing.current_process().authkey)
+        store.set(f"spawn/{number}/{worker}", pickle.dumps((authkey, _waits.job, pickled)))
+    _run_worker(0, call)
+    _waits.wait_for_keys([f"spawn/{number}/{worker}/done" for worker in _workers])
     # With join=False, the script expects a ProcessContext.
     finished = types.SimpleNamespace(join=lambda *a, **k: True, pids=list, processes=[])
     return None if join else finished
 
 
-def _pickle(fn: Callable[..., object], args: Sequence[object]) -> bytes:
+def _describe_job(size: int, join: bool) -> _waits.Job:
+    """Return what the parent and its source tell about the waits of its workers."""
+    frames = [frame for frame, _ in traceback.walk_stack(None) if is_scripts(frame)]
+    later = (linecache.getlines(frame.f_code.co_filename)[frame.f_lineno :] for frame in frames)
+    signals_later = not join and any(re.search(_SIGNALS, "".join(lines)) for lines in later)
+    has_helpers = is_in_source(_HELPERS) or any(map(_is_helper, _list_runners()))
+    return _waits.Job(size, join, has_helpers, signals_later)
+
+
+def _list_runners() -> list[Any]:
+    """Return the other threads and the child processes."""
+    threads = [thread for thread in threading.enumerate() if thread is not threading.main_thread()]
+    return [*threads, *multiprocessing.active_children()]
+
+
+def _abandon(runners: Sequence[Any]) -> None:
+    """Let a worker end without its twins of the parent's threads and processes.
+
+    They may wait forever, since the workers have only written to the parent's queues.
+    """
+    for child in multiprocessing.active_children():
+        # A pool or a manager ends its own processes, and may need them for that.
+        if child in runners and not re.search(r"(Manager|PoolWorker)-", child.name):
+            child.terminate()
+
+    def join_others() -> None:
+        for thread in _list_runners():
+            if isinstance(thread, threading.Thread) and not (thread.daemon or thread in runners):
+                thread.join()
+
+    ABANDONED_THREADS.set(threading, "_thread_shutdown", join_others)
+
+
+def _is_helper(runner: object) -> bool:
+    """Return whether a thread or a process may act on the script's queues and locks by itself."""
+    code = getattr(runner, "_target", None) or runner
+    is_manager = "Manager-" in getattr(runner, "name", "")
+    is_known = str(getattr(code, "__module__", "")).startswith(
+        ("multiprocessing.queues", "multiprocessing.resource_sharer", "dectool", "torch", "tqdm")
+    )
+    return not (is_manager or is_known)
+
+
+def _pickle(call: _Call) -> bytes:
     """Pickle the function and arguments of ``spawn`` for another rank; ``None`` if that fails.
 
     Workers need the parent's arguments, which may hold a random port or a temporary directory. On a
@@ -108,10 +195,12 @@ def _pickle(fn: Callable[..., object], args: Sequence[object]) -> bytes:
     # one. DupFd lets the receiver fetch their file descriptors from this process.
     starting: Any = types.SimpleNamespace(DupFd=DupFd, duplicate_for_child=lambda fd: fd)
     set_spawning_popen(starting)
+    call.shared.clear()
     try:
-        return bytes(ForkingPickler.dumps((fn, args)))
+        _CallPickler(file := io.BytesIO(), call.shared).dump(call)
+        return file.getvalue()
     except (pickle.PicklingError, AttributeError, TypeError, RuntimeError) as error:
-        is_shared = _has_locks or any(map(_is_shared, find_leaves(args, depth=3)))
+        is_shared = _has_locks or any(map(_is_shared, find_leaves(call.args, depth=3)))
         if is_shared or isinstance(error, RuntimeError):
             raise UnsupportedOperation(
                 f"spawn cannot send its function and arguments to the running ranks ({error}); "
@@ -123,14 +212,15 @@ def _pickle(fn: Callable[..., object], args: Sequence[object]) -> bytes:
         set_spawning_popen(None)
 
 
-def _run_worker(index: int, fn: Callable[..., object], args: Sequence[object]) -> None:
+def _run_worker(index: int, call: _Call) -> None:
     """Call the function of ``spawn``, and clean up as the end of its process would."""
-    try:
-        with _using_queues(args):
-            fn(index, *args)
-    except SystemExit as error:
-        if error.code not in (None, 0):
-            raise
+    getattr(call.fn, "__globals__", {}).update(call.inherited)
+    with _shared_objects.sharing(call.shared):
+        try:
+            call.fn(index, *call.args)
+        except SystemExit as error:
+            if error.code not in (None, 0):
+                raise
     if dist.is_initialized():  # it would have ended with the worker's process
         dist.destroy_process_group()
 
@@ -140,30 +230,6 @@ def _is_shared(value: object) -> bool:
     if isinstance(value, torch.Tensor):
         return value.is_cpu and value.is_shared()  # type: ignore[no-untyped-call]
     return type(value).__module__.startswith("multiprocessing.")
-
-
-@contextmanager
-def _using_queues(args: Sequence[object]) -> Iterator[None]:
-    """Let the queues among a worker's arguments act in the block as in a process of its own."""
-    leaves: Iterator[Any] = find_leaves(args, depth=3)
-    queues = [leaf for leaf in leaves if _is_shared(leaf) and hasattr(leaf, "put")]
-    for queue in queues if _clock.active else ():
-        queue.get = functools.partial(_get_in_turn, queue)
-    yield
-    for queue in queues:
-        vars(queue).pop("get", None)
-        # A process ends once its thread has sent the items. With a full pipe, that takes a reader.
-        for _ in range(1000 if getattr(queue, "_thread", None) else 0):
-            if queue._buffer or not queue._notempty._waiters:
-                queue._thread.join(0.001)
-
-
-def _get_in_turn(queue: Any, block: bool = True, timeout: float | None = None) -> object:
-    """Do ``queue.get`` on the simulated clock; a real wait would keep the sender from running."""
-    patience = 0.0 if not block else math.inf if timeout is None else timeout
-    if _clock.wait_until(lambda: not queue.empty(), patience):
-        return type(queue).get(queue)
-    raise Empty
 
 
 def _name_locks() -> None:
@@ -204,6 +270,7 @@ def _launch_on_demand(module: types.ModuleType) -> None:
 def install() -> None:
     """Replace the functions that start workers."""
     _name_locks()
+    _shared_objects.install()
     for name in ("lightning.fabric.fabric", "lightning_fabric.fabric"):
         when_imported(name, _launch_on_demand)
     # The function spawn hides the submodule of that name.
