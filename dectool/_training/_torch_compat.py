@@ -38,9 +38,6 @@ def disable_compiler_lazily(function: Callable[..., Any]) -> Any:
 # -- modules and operators ---------------------------------------------------------------------
 
 
-TO_COPY = _torch.ops.aten._to_copy.default
-"""The operator behind ``Tensor.to``."""
-
 COMPILED_PREFIX = "_orig_mod."
 """Prefix that ``torch.compile`` adds to the names of a module's parameters."""
 
@@ -431,11 +428,8 @@ def overflow_flags(scaler: torch.amp.GradScaler, optimizer: torch.optim.Optimize
 # -- operators under a dispatch mode -----------------------------------------------------------
 
 
-DispatchMode = _python_dispatch.TorchDispatchMode
-"""Base class of modes that see every ATen operator."""
-
 without_dispatch_modes: Callable[[], Any] = _python_dispatch._disable_current_modes
-"""Returns a block whose operators no such mode sees."""
+"""Returns a block whose operators no dispatch mode sees."""
 
 GROUPED_MM = torch.ops.aten._grouped_mm
 """The operator of a mixture of experts."""

@@ -13,8 +13,8 @@ from typing import Any, final
 import torch
 
 from dectool._training._tensors import find_tensors
-from dectool._training._torch_compat import DispatchMode, without_dispatch_modes
-from dectool._utils._torch_compat import mutates
+from dectool._training._torch_compat import without_dispatch_modes
+from dectool._utils._torch_compat import DispatchMode, mutates
 
 _LARGEST = 1 << 20
 """Most elements of a tensor whose values are computed."""

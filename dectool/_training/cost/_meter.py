@@ -17,10 +17,10 @@ from torch.utils.flop_counter import flop_registry
 
 from dectool._gpu_work import ATTENTION, CONVOLUTION, DEPTHWISE, OTHER, PRODUCT, Operator
 from dectool._training._tensors import find_tensors
-from dectool._training._torch_compat import TO_COPY, DispatchMode, allows_tf32
+from dectool._training._torch_compat import allows_tf32
 from dectool._training.cost._live_memory import LiveMemory
 from dectool._training.cost._widening import call_widened, should_widen
-from dectool._utils._torch_compat import mutates, name_arguments
+from dectool._utils._torch_compat import TO_COPY, DispatchMode, mutates, name_arguments
 
 _FREE = {
     "detach",
