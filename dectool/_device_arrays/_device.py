@@ -46,6 +46,7 @@ class ArrayDevice:
             names, so that no key depends on them.
         declines_loops: Whether an operation that a batched step repeats for each rank is a graph
             break.
+        passes: The ``GraphedPasses`` in its cache.
     """
 
     def __init__(
@@ -61,6 +62,7 @@ class ArrayDevice:
         self.sizes: dict[str, int] = {}
         self.notes: dict[str, str] = {}
         self.declines_loops = False
+        self.passes: list[Any] = []
         self._warn = warn
         self._noted: set[str] = set()
         self._cache: dict[Hashable, tuple[Any, Any]] = {}
@@ -124,8 +126,16 @@ class ArrayDevice:
             )
         return self._cache[key][1]
 
+    def confirm_graphs(self) -> None:
+        """Raise an ``ArgumentError`` if a CUDA graph has given wrong gradients."""
+        for passes in self.passes:
+            with self.selected():
+                passes.confirm()
+
     def clear_cache(self) -> None:
         """Free the cached data, which refers to this object and so would outlive the run."""
+        while self.passes:
+            self.passes.pop().close()
         self._cache.clear()
         self._upload_constant.cache_clear()
 

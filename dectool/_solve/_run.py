@@ -158,6 +158,8 @@ class PreparedSolve:
             try:
                 with nullcontext() if interrupt is None else interrupt.watch():
                     conclusion = execute(self._program, request.backend, begin, new_recorder)
+                if request.device is not None:
+                    request.device.confirm_graphs()
             except BaseException as error:
                 named = name_faults(error, request)
                 if isinstance(error, _KEEP_RECORDS) or request.record_file is not None:

@@ -7,11 +7,12 @@ read counts by its identity, as do generators and iterators.
 
 from __future__ import annotations
 
+import copy
 import itertools
 import operator
 import sys
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from functools import cached_property, partial
 from pathlib import PurePath
 from types import (
@@ -137,6 +138,8 @@ class Inputs:
         read_special: Returns the contents of an object, or ``None`` to read it as usual.
         recent: Inputs since which the user has edited nothing; large arrays are then only sampled.
         most: Number of objects after which it stops.
+        is_read: Tells by a module's name whether to read the variables of its functions and
+            classes; default: only for the user's modules.
 
     Attributes:
         objects: Each object with its contents, by id; ``None`` where only its identity counts.
@@ -150,7 +153,10 @@ class Inputs:
         read_special: Reader,
         recent: Inputs | None = None,
         most: int = _MOST_OBJECTS,
+        is_read: Callable[[str | None], bool] | None = None,
     ) -> None:
+        self._read_function = partial(_read_function, is_read or is_users_module)
+        self._read_class = partial(_read_class, is_read or is_users_module)
         self._root = id(owner)
         self._roots = roots
         self.objects: dict[int, tuple[Any, Contents | None]] = {self._root: (None, roots)}
@@ -187,6 +193,12 @@ class Inputs:
             if not (contents == now if CHECKSUM in contents else _has_same_items(contents, now)):
                 return False
         return True
+
+    def without(self, skipped: Container[int]) -> Inputs:
+        """Return these inputs with an :meth:`is_current` that skips some objects, by their ids."""
+        other = copy.copy(self)
+        other._mutable = [entry for entry in self._mutable if id(entry[1]) not in skipped]
+        return other
 
     def list_variables(self) -> set[Variable]:
         """Return all variables that were read."""
@@ -241,13 +253,13 @@ class Inputs:
         if issubclass(kind, np.ndarray):
             return self._choose_array_reader(np.asarray(value))
         if kind is FunctionType:
-            return _read_function
+            return self._read_function
         if kind is CellType:
             return _read_cell
         if kind in WRAPPED:
             return _read_wrapper
         if issubclass(kind, type):
-            return _read_class
+            return self._read_class
         if is_tensor_type(kind):
             array = _try_reading(_view_tensor, value)  # NumPy lacks GPUs, and some types
             if array is None:
@@ -421,8 +433,8 @@ def _read_instance(value: Any) -> Contents | None:
     return found | {"__id__": id(value)}
 
 
-def _read_class(kind: type) -> Contents | None:
-    if not is_users_module(kind.__module__):
+def _read_class(is_read: Callable[[str | None], bool], kind: type) -> Contents | None:
+    if not is_read(kind.__module__):
         return None
     members = {
         name: member
@@ -432,14 +444,14 @@ def _read_class(kind: type) -> Contents | None:
     return members | {"__bases__": kind.__bases__}
 
 
-def _read_function(function: FunctionType) -> Contents:
+def _read_function(is_read: Callable[[str | None], bool], function: FunctionType) -> Contents:
     code, scope = function.__code__, read_globals(function)
     found: Contents = {"__code__": code}
     found |= zip(code.co_freevars, function.__closure__ or (), strict=True)
     if defaults := function.__defaults__:
         found |= zip(code.co_varnames[: code.co_argcount][::-1], defaults[::-1], strict=False)
     found |= function.__kwdefaults__ or {}
-    if not is_users_module(scope.get("__name__")):
+    if not is_read(scope.get("__name__")):
         return found
     found |= {name: scope[name] for name in globals_in(code) if name in scope}
     names = names_in(code)

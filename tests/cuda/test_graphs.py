@@ -46,6 +46,54 @@ def test_a_step_can_change_the_weights_of_the_loss(gpus):
     run_with_graphs(gpus, graphs.check_changed_loss)
 
 
+@pytest.mark.parametrize("backend", ["stacked", "sim"])
+@pytest.mark.parametrize("name", graphs.LATE_CHANGES)
+def test_a_run_does_not_end_with_a_graph_that_has_missed_a_change(gpus, name, backend):
+    run_with_graphs(gpus, graphs.check_hidden_change_at_the_end, name, backend)
+
+
+def test_no_checkpoint_has_the_steps_of_a_graph_that_has_missed_a_change(gpus):
+    run_with_graphs(gpus, graphs.check_hidden_change_before_a_checkpoint)
+
+
+@pytest.mark.parametrize("name", ["TEMPERATURE", "sharpness"])
+def test_a_changed_setting_of_an_installed_package_ends_the_graphs(gpus, name):
+    run_with_graphs(gpus, graphs.check_installed_setting, name)
+
+
+@pytest.mark.parametrize("kind", graphs.MIXUPS)
+def test_a_loss_reads_what_the_collator_has_drawn_for_its_batch(gpus, kind):
+    run_with_graphs(gpus, graphs.check_collator, kind)
+
+
+@pytest.mark.parametrize("replaces_memory", [False, True])
+def test_a_pass_that_writes_a_shared_tensor_stays_ordinary(gpus, replaces_memory):
+    run_with_graphs(gpus, graphs.check_shared_write, replaces_memory)
+
+
+def test_a_capture_does_not_disturb_another_thread(gpus):
+    run_with_graphs(gpus, graphs.check_other_thread)
+
+
+@pytest.mark.parametrize("backend", ["stacked", "sim"])
+def test_no_graph_outlives_an_interrupted_run(gpus, backend):
+    run_with_graphs(gpus, graphs.check_interrupted_replay, backend)
+
+
+def test_a_model_that_names_the_gpu_is_told_which_line_to_change(gpus):
+    run_with_graphs(gpus, graphs.check_named_gpu)
+
+
+def test_a_graph_keeps_the_memory_from_which_a_pass_moves_its_weights(gpus):
+    def program(comm, where):
+        from tests.cuda.stub.graphs import capture_addresses, emulate_graphs
+
+        with emulate_graphs(capture_addresses):
+            graphs.check_captured("moved weights")
+
+    gpus.run(checked, n=1, args=(program,), timeout=120)
+
+
 def count_forbidden_calls(comm, where):
     """Return the queries, waits and host bytes of each strategy's step as if it were captured."""
     from tests.cuda.stub.kernels import read_counters

@@ -99,3 +99,60 @@ def test_a_graph_that_has_missed_a_change_raises():
 
 def test_a_step_can_change_the_weights_of_the_loss():
     graphs.check_changed_loss()
+
+
+@pytest.mark.parametrize("backend", ["stacked", "sim"])
+@pytest.mark.parametrize("name", graphs.LATE_CHANGES)
+def test_a_run_does_not_end_with_a_graph_that_has_missed_a_change(name, backend):
+    graphs.check_hidden_change_at_the_end(name, backend)
+
+
+def test_no_checkpoint_has_the_steps_of_a_graph_that_has_missed_a_change():
+    graphs.check_hidden_change_before_a_checkpoint()
+
+
+@pytest.mark.parametrize("name", ["TEMPERATURE", "sharpness"])
+def test_a_changed_setting_of_an_installed_package_ends_the_graphs(name):
+    graphs.check_installed_setting(name)
+
+
+@pytest.mark.parametrize("kind", graphs.MIXUPS)
+def test_a_loss_reads_what_the_collator_has_drawn_for_its_batch(kind):
+    graphs.check_collator(kind)
+
+
+@pytest.mark.parametrize("replaces_memory", [False, True])
+def test_a_pass_that_writes_a_shared_tensor_stays_ordinary(replaces_memory):
+    graphs.check_shared_write(replaces_memory)
+
+
+def test_a_capture_does_not_disturb_another_thread():
+    graphs.check_other_thread()
+
+
+@pytest.mark.parametrize("backend", ["stacked", "sim"])
+def test_no_graph_outlives_an_interrupted_run(backend):
+    graphs.check_interrupted_replay(backend)
+
+
+def test_a_model_that_names_the_gpu_is_told_which_line_to_change():
+    graphs.check_named_gpu()
+
+
+class Flattens(models.Recurrent):
+    def forward(self, x):
+        self.cells.flatten_parameters()
+        return super().forward(x)
+
+
+@pytest.mark.parametrize("kind", [nn.LSTM, nn.GRU])
+def test_a_recurrent_layer_that_packs_its_weights_in_each_pass_keeps_its_graphs(kind):
+    def overwrite_free_memory(record):
+        torch.cuda.empty_cache()
+        blocks = [torch.empty(128, device="cuda") for _ in range(1000)]
+        for block in blocks:
+            block.fill_(torch.nan)
+
+    problem = graphs.create_problem("dropout", extra=lambda: Flattens(kind), dtype=torch.float32)
+    options = {"steps": 12, "record_every": 1, "on_record": overwrite_free_memory}
+    assert graphs.compare_with_ordinary(problem, tolerance=0, **options).endswith("on 3 streams")

@@ -38,6 +38,7 @@ OVERRIDDEN = [
     *(f"{_GROUP}.{name}" for name in ("_start_coalescing", "_end_coalescing")),
     "torch.distributed.Work._source_rank",
     "torch.distributed.checkpoint.default_planner._EmptyStateDictLoadPlanner",
+    "torch.utils._python_dispatch.TorchDispatchMode._should_skip_dynamo",
 ]
 """Private names that dectool overrides or compares with, so that a renaming would be silent."""
 

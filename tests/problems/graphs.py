@@ -1,20 +1,29 @@
 """Checks that passes as CUDA graphs train as ordinary ones; on a GPU, or with a stand-in."""
 
 import functools
+import gc
+import importlib
+import io
 import math
+import sys
+import tempfile
+import threading
 import time
-from contextlib import contextmanager
+import weakref
+from contextlib import contextmanager, redirect_stdout
 from dataclasses import dataclass
+from pathlib import Path
 from unittest.mock import patch
 
 import numpy as np
 import pytest
 import torch
 from torch import nn
+from torch.utils.data import TensorDataset, default_collate
 
 import dectool
-from dectool import algorithms, problems, topology
-from dectool.problems.torch import _capture
+from dectool import algorithms, problems, sim, topology
+from dectool.problems.torch import _capture, _rank_passes
 from tests.problems.models import BATCH, INPUTS, LABELS, create_model
 
 SETTINGS = {"temperature": 1.0, "calls": 0}
@@ -89,8 +98,31 @@ class Prints(nn.Module):
         return x
 
 
+class UploadsWithoutWait(nn.Module):
+    def forward(self, x):
+        factors = torch.linspace(0.5, 1.5, x.shape[-1], pin_memory=x.is_cuda)
+        return x * factors.to(x.device, non_blocking=True)
+
+
+class UploadsList(nn.Module):
+    def forward(self, x):
+        return x * torch.tensor([0.5, 1.0, 1.5, 2.0], device=x.device)
+
+
+class SelectsByMask(nn.Module):
+    def forward(self, x):
+        return x + x[x > 0].mean()
+
+
+class AssignsByMask(nn.Module):
+    def forward(self, x):
+        clipped = x.clone()
+        clipped[x > 1] = x.mean()
+        return clipped
+
+
 DECLINED = {
-    Branches: "the capture has failed",
+    Branches: "a pass waits for the GPU",
     CountsCalls: "a pass changes an attribute or a variable",
     CountsInGlobal: "a pass changes an attribute or a variable",
     DrawsFromNumPy: "a pass draws random numbers on the host",
@@ -100,6 +132,10 @@ DECLINED = {
     ReadsCache: "can read the results that a function has cached",
     ReadsTable: "can read a large NumPy array",
     Prints: "a pass prints",
+    UploadsWithoutWait: "a pass copies values between the host and the GPU",
+    UploadsList: "a pass copies values between the host and the GPU",
+    SelectsByMask: "a pass waits for the GPU",
+    AssignsByMask: "a pass waits for the GPU",
 }
 """Layers whose passes a graph cannot repeat, with the reason that the history gives."""
 
@@ -203,6 +239,241 @@ def check_hidden_change():
         solve(problem, steps=10, record_every=5, metrics={"anneal": anneal}, backend="sim")
 
 
+LATE_CHANGES = {
+    "last step": {"steps": 5, "record_every": 1},
+    "stop rule": {"steps": 20, "record_every": 1, "stop": lambda record: record["step"] >= 5},
+    "duration": {"steps": None, "record_every": None, "duration": 5.5, "record_interval": 1.1},
+}
+"""Runs that end before the first regular comparison of their graphs."""
+
+
+def anneal_from_the_third_step(record):
+    math.temperature = 2.0 if record["step"] >= 3 else 1.0
+
+
+def check_hidden_change_at_the_end(name, backend):
+    problem = create_problem("batch norm", extra=HidesTemperature)
+    options = {"on_record": anneal_from_the_third_step, **LATE_CHANGES[name]}
+    stale = pytest.raises(dectool.errors.ArgumentError, match="changed unnoticed")
+    with patch.object(math, "temperature", 1.0, create=True), stale:
+        solve(problem, backend=backend, compute=sim.PerRank([1.0] * 3), **options)
+
+
+def check_hidden_change_before_a_checkpoint():
+    """The file keeps the last step that was right."""
+    problem = create_problem("batch norm", extra=HidesTemperature)
+    options = {"on_record": anneal_from_the_third_step, "record_every": 1, "checkpoint_every": 2}
+    stale = pytest.raises(dectool.errors.ArgumentError, match="changed unnoticed")
+    with tempfile.TemporaryDirectory() as folder:
+        path = Path(folder, "run.npz")
+        with patch.object(math, "temperature", 1.0, create=True), stale:
+            solve(problem, steps=7, checkpoint=path, **options)
+        assert dectool.History.load(path).step == 2
+
+
+INSTALLED = """
+import torch
+
+TEMPERATURE = 1.0
+
+class Gate(torch.nn.Module):
+    sharpness = 1.0
+
+    def forward(self, x):
+        return x * (self.sharpness * x / TEMPERATURE).sigmoid()
+"""
+
+
+@contextmanager
+def install_layers():
+    with tempfile.TemporaryDirectory() as folder:
+        site = Path(folder, "site-packages")
+        site.mkdir()
+        (site / "installed_layers.py").write_text(INSTALLED)
+        try:
+            with patch.object(sys, "path", [str(site), *sys.path]):
+                yield importlib.import_module("installed_layers")
+        finally:
+            sys.modules.pop("installed_layers", None)
+
+
+def check_installed_setting(name):
+    with install_layers() as module:
+        owner = module if name == "TEMPERATURE" else module.Gate
+
+        def anneal(record):
+            setattr(owner, name, 2.0 if record["step"] == 3 else 1.0)
+
+        problem = create_problem("batch norm", extra=module.Gate)
+        passes = compare_with_ordinary(problem, record_every=1, on_record=anneal)
+    assert "any more, since a value that the model or the loss reads has changed" in passes
+
+
+class Mixup(nn.Module):
+    """Its collator draws the share that its loss reads."""
+
+    share = 1.0
+
+    def draw(self):
+        self.share = torch.rand(()).item()
+
+    def read(self, device):
+        return self.share
+
+    def collate(self, samples):
+        self.draw()
+        return default_collate(samples)
+
+    def forward(self, model, batch):
+        scores, labels = model(batch[0]), batch[1]
+        share = self.read(scores.device)
+        own = nn.functional.cross_entropy(scores, labels)
+        return share * own + (1 - share) * nn.functional.cross_entropy(scores, labels.flip(0))
+
+
+class MixupWithBuffer(Mixup):
+    """The GPU gets a copy of it."""
+
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("weights", torch.ones(3))
+
+
+class MixupOnGpu(Mixup):
+    """Neither the address nor the version of its share changes."""
+
+    def __init__(self):
+        super().__init__()
+        self.share = torch.ones((), dtype=torch.float64, device="cuda")
+
+    def draw(self):
+        self.share.data.fill_(torch.rand(()).item())
+
+    def read(self, device):
+        return self.share.to(device)
+
+
+MIXUPS = Mixup, MixupWithBuffer, MixupOnGpu
+
+
+def check_collator(kind):
+    mixup = kind()
+    options = {"n": 3, "collate_fn": mixup.collate, "compute_loss": mixup}
+    problem = problems.Network(create_model(), TensorDataset(INPUTS, LABELS), **options)
+    np.testing.assert_allclose(solve(problem).x, solve(problem, device=None).x, atol=1e-12)
+
+
+def check_shared_write(replaces_memory):
+    """A loss adds itself to a tensor through ``.data``, exactly once for each gradient."""
+    total = torch.zeros((), dtype=torch.float64, device="cuda")
+
+    def compute_loss(model, batch):
+        loss = nn.functional.cross_entropy(model(batch[0]), batch[1])
+        if loss.is_cuda and loss.requires_grad and replaces_memory:
+            total.data = total.data + loss.data
+            total.data = total.data + 1.0
+        elif loss.is_cuda and loss.requires_grad:
+            total.data.add_(loss.data)
+        return loss
+
+    problem = create_problem("batch norm", compute_loss=compute_loss)
+    assert "not as CUDA graphs" in solve(problem).about["passes"]
+    found = total.item()
+    total.zero_()
+    with without_graphs():
+        solve(problem)
+    assert found == pytest.approx(total.item(), rel=1e-12)
+
+
+class MovesWeights(nn.Linear):
+    """Gives its weights new memory in each pass, as ``flatten_parameters()`` does on a GPU."""
+
+    def __init__(self):
+        super().__init__(4, 4)
+
+    def forward(self, x):
+        packed = torch.cat([self.weight.data.flatten(), self.bias.data])
+        self.weight.data = packed[:16].view(4, 4)
+        self.bias.data = packed[16:]
+        return super().forward(x)
+
+
+def check_other_thread():
+    """A thread reads a tensor and prints during every pass, also during those of a capture."""
+    value = torch.ones((), device="cuda")
+    errors = []
+    asked, answered = threading.Semaphore(0), threading.Semaphore(0)
+    is_over = threading.Event()
+
+    def log():
+        while asked.acquire() and not is_over.is_set():
+            try:
+                print(value.item())
+            except RuntimeError as error:
+                errors.append(error)
+            answered.release()
+
+    def write_gradient(*arguments):
+        write(*arguments)
+        asked.release()
+        answered.acquire()
+        calls.append(None)
+
+    write, calls = _rank_passes._write_gradient, []
+    thread = threading.Thread(target=log)
+    thread.start()
+    try:
+        with (
+            patch.object(_rank_passes, "_write_gradient", write_gradient),
+            redirect_stdout(io.StringIO()) as printed,
+        ):
+            passes = solve(create_problem("batch norm")).about["passes"]
+    finally:
+        is_over.set()
+        asked.release()
+        thread.join()
+    assert not errors
+    assert printed.getvalue() == "1.0\n" * len(calls)
+    assert passes == "one for each rank, as CUDA graphs on 3 streams"
+
+
+def check_interrupted_replay(backend):
+    """No graph outlives its run, although a notebook keeps the traceback."""
+    alive, replays = weakref.WeakSet(), []
+    capture = _capture.capture
+
+    class Graph:
+        def __init__(self, work, generator):
+            self.replay = capture(work, generator)
+            alive.add(self)
+
+        def __call__(self):
+            replays.append(None)
+            if len(replays) == 8:
+                raise KeyboardInterrupt
+            self.replay()
+
+    gc.disable()
+    try:
+        with patch.object(_capture, "capture", Graph), pytest.raises(KeyboardInterrupt) as caught:
+            solve(create_problem("batch norm"), backend=backend)
+        assert caught.tb is not None
+        assert not alive
+    finally:
+        gc.enable()
+
+
+class NamesGpu(nn.Module):
+    def forward(self, x):
+        return x + torch.zeros(4, device="cuda")
+
+
+def check_named_gpu():
+    line = NamesGpu.forward.__code__.co_firstlineno + 1
+    with pytest.raises(dectool.errors.ArgumentError, match=rf"graphs.py:{line} .*device=x.device"):
+        create_problem(extra=NamesGpu)
+
+
 def compute_smoothed_loss(model, batch):
     return nn.functional.cross_entropy(model(batch[0].mul_(2.0)), batch[1], label_smoothing=0.1)
 
@@ -216,6 +487,10 @@ CAPTURED = {
     "more ranks than streams": (
         lambda: create_problem("batch norm", n=11),
         "one for each rank, as CUDA graphs on 8 streams",
+    ),
+    "moved weights": (
+        lambda: create_problem("batch norm", extra=MovesWeights),
+        "one for each rank, as CUDA graphs on 3 streams",
     ),
     "compute_loss": (
         lambda: create_problem("frozen", compute_loss=compute_smoothed_loss),

@@ -258,3 +258,20 @@ def test_a_dataset_that_cannot_be_seeded_warns():
     with pytest.warns(RuntimeWarning, match="other samples after all its generators were seeded"):
         problem = create_problem(create_model(), Unseeded())
     assert "is random" in solve(problem).about["dataset"]
+
+
+class Scale(torch.nn.Module):
+    def __init__(self, shape):
+        super().__init__()
+        self.exponent = torch.nn.Parameter(torch.full(shape, 0.5, dtype=torch.float64))
+
+    def forward(self, x):
+        return x * self.exponent.sum().exp()
+
+
+@pytest.mark.parametrize("shape", [(), (0,)])
+@pytest.mark.parametrize("name", ["tied", "batch norm"])
+def test_a_parameter_without_axes_or_elements_trains_as_in_a_loop(name, shape):
+    model = create_model(name).append(Scale(shape))
+    expected = models.train_replicas(model, lambda inputs: None)
+    np.testing.assert_allclose(solve(create_problem(model)).x, expected, rtol=1e-9, atol=1e-12)

@@ -131,6 +131,11 @@ class SolveDevice:
             finally:
                 install(previous)
 
+    def confirm_graphs(self) -> None:
+        """Raise an ``ArgumentError`` if a CUDA graph of this process has given wrong gradients."""
+        if self._opened is not None:
+            self._opened.confirm_graphs()
+
     def close(self) -> None:
         """Free the problem's data on the device."""
         self.is_tentative = False

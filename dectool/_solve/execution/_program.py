@@ -71,6 +71,7 @@ from dectool.algorithms._rank_states import apply_layout
 from dectool.algorithms._states import snapshot
 from dectool.backends._jobs._records import WallClock
 from dectool.communicator import _ambient
+from dectool.communicator._job import StopRun
 from dectool.communicator._used_graphs import UsedGraphs
 from dectool.problems import Oracle, Problem
 from dectool.problems._oracle import _Counts
@@ -201,8 +202,13 @@ class Program:
         device = self.device.open()
         device.declines_loops = self.device.is_tentative and are_loops_slower(self.problem)
         if self.device.runs_steps or self.device.stacks_ranks:
-            with device.as_current():
-                self._run(comm, device, stack)
+            with device.as_current():  # its end frees the graphs
+                try:
+                    self._run(comm, device, stack)
+                except StopRun:
+                    device.confirm_graphs()
+                    raise
+                device.confirm_graphs()
         else:
             self._run(comm, None, stack)
 

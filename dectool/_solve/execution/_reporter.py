@@ -135,6 +135,9 @@ class Reporter:
             self.confirm_steps()
         x = self.copy_iterate(state)
         keep = step % program.keep_every == 0 or step == program.steps or is_saved
+        may_be_saved = keep or (program.saves and program.may_stop)
+        if program.device is not None and self._may_resume and may_be_saved:
+            program.device.confirm_graphs()
         recorder = self._recorder
         self._records += 1
         if self.batched and self._records <= FIRST_REPORTS:

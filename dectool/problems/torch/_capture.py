@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import warnings
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from functools import cache
 
 import torch
@@ -42,7 +41,9 @@ def capture(work: Callable[[], object], generator: torch.Generator) -> Callable[
     usual = default.graphsafe_get_state()
     default.graphsafe_set_state(generator)
     try:
-        with torch.cuda.graph(graph, pool, torch.cuda.current_stream()):
+        # In the default mode, other threads could neither allocate memory nor read a tensor.
+        stream = torch.cuda.current_stream()
+        with torch.cuda.graph(graph, pool, stream, capture_error_mode="thread_local"):
             work()
     except BaseException:
         abandon_capture(graph, device, pool)
@@ -50,15 +51,3 @@ def capture(work: Callable[[], object], generator: torch.Generator) -> Callable[
     finally:
         default.graphsafe_set_state(usual)
     return graph.replay
-
-
-@contextmanager
-def forbid_waits() -> Iterator[None]:
-    """Make an operation raise ``RuntimeError`` instead of waiting for the GPU."""
-    usual = torch.cuda.get_sync_debug_mode()
-    with warnings.catch_warnings(action="ignore"):  # PyTorch calls the mode a prototype
-        torch.cuda.set_sync_debug_mode("error")
-    try:
-        yield
-    finally:
-        torch.cuda.set_sync_debug_mode(usual)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+import traceback
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
@@ -10,6 +12,8 @@ from typing import Any
 import numpy as np
 import torch
 
+from dectool._user_code._code import is_written
+from dectool._user_code._walk import find_reachable
 from dectool._utils._warnings import advise, warn
 from dectool.errors import ArgumentError
 from dectool.problems._arrays import FloatArray
@@ -33,6 +37,8 @@ NO_CLASSIFIER = (
 )
 _MOST_OUTPUTS = 1 << 20
 """Elements of the largest outputs on which a loss is tried."""
+_GPU_ERRORS = re.compile(r"\b(cuda|CUDA|NVIDIA)\b")
+"""What PyTorch says if code mixes the CPU with a GPU, or asks for a GPU that it lacks."""
 _SMALL_INTEGERS = (torch.uint8, torch.int8, torch.int16, torch.uint16, torch.bool)
 
 
@@ -284,10 +290,26 @@ def translate_errors(copies: Copies, batch: Any) -> Iterator[None]:
         given = f"a batch of type {type(batch).__name__}"
         if is_pair(batch) and isinstance(batch[0], torch.Tensor):
             given = f"inputs of shape {tuple(batch[0].shape[1:])}"
+        fix = "collate_fn= says how to make a batch, and compute_loss= how to call the rank's model"
+        if _GPU_ERRORS.search(reason):
+            line = _name_users_line(error, copies)
+            fix = (
+                f"The model is checked on the CPU, so the tensors{line} must "
+                "follow its inputs: write device=x.device or .to(x.device) in place of 'cuda'"
+            )
         raise ArgumentError(
-            f"{type(copies.template).__name__} on {given} cannot be trained here: {reason}. "
-            "collate_fn= says how to make a batch, and compute_loss= how to call the rank's model"
+            f"{type(copies.template).__name__} on {given} cannot be trained here: {reason}. {fix}"
         ) from error
+
+
+def _name_users_line(error: Exception, copies: Copies) -> str:
+    """Return " in" and the innermost line of the model or the loss in a traceback, if any."""
+    reached = find_reachable((copies.template, copies.losses))
+    codes = {function.__code__ for function in reached if is_written(function)}
+    for frame, line in reversed([*traceback.walk_tb(error.__traceback__)]):
+        if frame.f_code in codes:
+            return f" in {frame.f_code.co_filename}:{line}"
+    return ""
 
 
 def _borrow(

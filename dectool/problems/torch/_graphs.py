@@ -3,16 +3,17 @@
 A graph freezes Python's control flow, attributes and random draws. So a pass is captured only after
 an ordinary one has changed no Python value and drawn nothing on the host. From then on, further
 passes have no effect, and the graph is compared with some. Every call checks that the values are
-still the same. If any check fails, the run takes ordinary passes. If a later comparison proves that
-a graph has missed a change, earlier steps may be wrong, so it raises.
+still the same, also after the user's code has read a batch. If any check fails, the run takes
+ordinary passes. If a later comparison proves that a graph has missed a change, earlier steps may be
+wrong, so it raises.
 """
 
 from __future__ import annotations
 
-import io
 import itertools
+import traceback
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterable, Mapping
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from contextlib import redirect_stdout
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, final
@@ -26,6 +27,7 @@ from dectool.problems.torch._batches import copy_batch, upload
 from dectool.problems.torch._gpu_memory import read_memory
 from dectool.problems.torch._pass_inputs import PassInputs
 from dectool.problems.torch._seeding import Seeder
+from dectool.problems.torch._trial_pass import DeclinedError, TrialPass, WatchedOutput
 
 if TYPE_CHECKING:
     from dectool._device_arrays._device import ArrayDevice
@@ -40,10 +42,13 @@ _TOLERANCES = {torch.float32: 1e-4, torch.float64: 1e-9}
 _MUCH_MORE = 100
 """Factor by which a difference must exceed that between repetitions to prove a graph wrong."""
 _DIFFERENT = "a graph gave another gradient than an ordinary pass"
+_CHANGED = "a value that the model or the loss reads has changed"
 _NO_MEMORY = "the GPU has too little memory"
 
 Write = Callable[[torch.Tensor, Any, torch.Tensor], None]
 """Writes the gradient at a point on a batch to a tensor; the caller seeds the generators."""
+OwnPass = tuple[Write, list[torch.Tensor]]
+"""A pass, and the tensors that only it writes."""
 
 
 class Job(NamedTuple):
@@ -67,37 +72,41 @@ class Passes(NamedTuple):
     """
 
     write: Write
-    copy: Callable[[], Write]
+    copy: Callable[[], OwnPass]
     model: torch.nn.Module
     losses: Any
     seeder: Seeder
 
 
-class _DeclinedError(Exception):
-    """The passes cannot be graphs; the message gives the reason."""
-
-
 @final
 class _Graph:
-    """A captured pass, with its own stream, generator, inputs and result."""
+    """A captured pass, with its own stream, generator, inputs and result.
 
-    def __init__(self, write: Write, job: Job, seeder: Seeder, stream: torch.cuda.Stream) -> None:
+    Attributes:
+        stream: The stream of its replays.
+        sample: A job at the point of its latest replay.
+    """
+
+    def __init__(self, passes: Passes, job: Job, stream: torch.cuda.Stream) -> None:
+        write, own = passes.copy()
         torch_device = job.x.device
         x = torch.empty_like(job.into).copy_(job.x)
         batch = copy_batch(job.batch, torch_device)
         self.stream = stream
         self._inputs = [x, *_list_items(batch)]
         self._result = torch.empty_like(job.into)
+        self.sample = job._replace(x=x, into=self._result)
         self._generator = torch.Generator(torch_device)
         self._work = partial(write, x, batch, self._result)  # it keeps the memory of the graph
         stream.wait_stream(torch.cuda.current_stream())
         try:
-            with torch.cuda.stream(stream), _capture.forbid_waits():
+            with torch.cuda.stream(stream):
                 # Libraries set up their handles and choose their kernels in a first pass.
-                with seeder.seed(job.seed, torch_device), redirect_stdout(io.StringIO()) as printed:
+                with passes.seeder.seed(job.seed, torch_device):
                     self._work()
-                if printed.getvalue():
-                    raise _DeclinedError("a pass prints")
+                # A pass may move its weights, as flatten_parameters() does. The graph still loads
+                # the point to their present addresses.
+                self._memory = [tensor.detach() for tensor in own]
                 self._replay = _capture.capture(self._work, self._generator)
         finally:
             torch.cuda.current_stream().wait_stream(stream)
@@ -111,7 +120,11 @@ class _Graph:
         self.stream.wait_stream(main)
         with self.stream:
             self._generator.manual_seed(job.seed)
-            self._replay()
+            try:
+                self._replay()
+            except BaseException as error:
+                traceback.clear_frames(error.__traceback__)  # they would keep the graph alive
+                raise
             job.into.copy_(self._result)
 
     def compute(self, job: Job, main: torch.cuda.Stream) -> torch.Tensor:
@@ -120,6 +133,10 @@ class _Graph:
         self.start(job._replace(into=result), main)
         main.wait_stream(self.stream)
         return result
+
+    def close(self) -> None:
+        """Free the graph and its memory, although a traceback may hold this object."""
+        vars(self).clear()
 
 
 @final
@@ -142,17 +159,52 @@ class GraphedPasses:
         self._graphs: dict[Hashable, list[_Graph]] = {}
         self._seen: set[Hashable] = set()
         self._calls: Counter[Hashable] = Counter()
+        self._unconfirmed: set[Hashable] = set()
         self._notes["passes"] = name
+        device.passes.append(self)
 
-    def run(self, jobs: Iterable[Job], count: int) -> None:
-        """Write the gradients of a number of jobs."""
+    def run(self, jobs: Iterable[Job], count: int, *, runs_code: bool = False) -> None:
+        """Write the gradients of a number of jobs, whose iterator may run the user's code."""
         if self._inputs is not None and self._inputs.has_changed():
-            self._decline("a value that the model or the loss reads has changed")
+            self._decline(_CHANGED)
         if self._is_active:
-            self._run_with_graphs(jobs, count)
+            self._run_with_graphs(self._watch_reading(jobs) if runs_code else jobs, count)
             return
         for job in jobs:
             self._run_ordinary(job)
+
+    def confirm(self) -> None:
+        """Compare the graphs that have run since the last call with an ordinary pass.
+
+        Raises:
+            ArgumentError: One has missed a change.
+        """
+        keys, self._unconfirmed = self._unconfirmed, set()
+        if not keys or self._inputs is None or self._inputs.has_changed():
+            return  # the next call declines the graphs, if there is one
+        settings = _read_settings()
+        for key in keys:
+            if key not in self._graphs:
+                continue
+            graph = self._graphs[key][0]
+            if _describe(graph.sample, settings) == key:
+                job = graph.sample._replace(into=torch.empty_like(graph.sample.into))
+                self._run_checked(job, graph, torch.cuda.current_stream())
+
+    def close(self) -> None:
+        """Free the graphs. From PyTorch 2.12, doing so later frees a workspace of newer ones."""
+        for graph in itertools.chain(*self._graphs.values()):
+            graph.close()
+        self._graphs.clear()
+
+    def _watch_reading(self, jobs: Iterable[Job]) -> Iterator[Job]:
+        """Yield jobs whose dataset or collator may set what a pass reads, such as mixup's share."""
+        for job in jobs:
+            if self._inputs is not None and self._inputs.has_shared_change():
+                self._decline(_CHANGED)
+            yield job
+            if self._inputs is not None and self._inputs.shares_gpu_tensors:
+                self._join(torch.cuda.current_stream())  # the next batch may overwrite one
 
     def _run_with_graphs(self, jobs: Iterable[Job], count: int) -> None:
         main = torch.cuda.current_stream()
@@ -169,7 +221,9 @@ class GraphedPasses:
         finally:
             self._join(main)
         self._seen.update(turns)
-        self._calls.update(turns.keys() & self._graphs.keys())
+        replayed = turns.keys() & self._graphs.keys()
+        self._calls.update(replayed)
+        self._unconfirmed |= replayed
 
     def _run_ordinary(self, job: Job) -> None:
         try:
@@ -203,7 +257,7 @@ class GraphedPasses:
         """Run an ordinary pass, and return the reason why it may not repeat, if there is one."""
         passes = self._passes
         inputs = PassInputs(passes.model, passes.losses)
-        with passes.seeder.seed(job.seed, self._place):
+        with passes.seeder.seed(job.seed, self._place), redirect_stdout(WatchedOutput()) as output:
             _, has_drawn = passes.seeder.observe(partial(passes.write, job.x, job.batch, job.into))
         if has_drawn or passes.seeder.creates_generators:
             return "a pass draws random numbers on the host"
@@ -211,28 +265,41 @@ class GraphedPasses:
             return "a pass changes an attribute or a variable"
         if hidden := inputs.name_hidden_state():
             return f"the model or the loss can read {hidden}"
+        if output.has_printed:
+            return "a pass prints"
         self._inputs = inputs
         return ""
+
+    def _try_pass(self, job: Job) -> None:
+        """Raise a `DeclinedError` if the operators of a pass rule out a graph."""
+        write, own = self._passes.copy()
+        x = job.x.clone()
+        batch = copy_batch(job.batch, self._place)
+        into = torch.empty_like(job.into)
+        trial = TrialPass([*own, x, *_list_items(batch), into])
+        with self._passes.seeder.seed(job.seed, self._place), trial:
+            write(x, batch, into)
 
     def _capture_graphs(self, job: Job, key: Hashable, most: int, main: Any) -> None:
         """Capture as many graphs as fit, and compare each with the job's ordinary result."""
         graphs = self._graphs[key] = []
         # The rest of a step needs the memory that PyTorch has cached.
         spare = read_memory(self._place).unreserved // 2
-        torch.cuda.empty_cache()
-        start = torch.cuda.memory_reserved(self._place)
         try:
+            self._try_pass(job)
+            torch.cuda.empty_cache()
+            start = torch.cuda.memory_reserved(self._place)
             for index in range(most):
                 stream = _capture.get_stream(self._place, index)
-                graphs.append(_Graph(self._passes.copy(), job, self._passes.seeder, stream))
+                graphs.append(_Graph(self._passes, job, stream))
                 if not _is_close(graphs[-1].compute(job, main), job.into):
-                    raise _DeclinedError(_DIFFERENT)
+                    raise DeclinedError(_DIFFERENT)
                 taken = torch.cuda.memory_reserved(self._place) - start
                 if taken > spare:
-                    raise _DeclinedError(_NO_MEMORY)
+                    raise DeclinedError(_NO_MEMORY)
                 if taken + taken // len(graphs) > spare:
                     break
-        except _DeclinedError as error:
+        except DeclinedError as error:
             reason = str(error)
         except Exception as error:  # the ordinary pass has worked
             reason = "the capture has failed: " + str(error).strip().partition("\n")[0]
@@ -240,7 +307,6 @@ class GraphedPasses:
             streams = f" on {len(graphs)} streams" if len(graphs) > 1 else ""
             self._notes["passes"] = f"{self._name}, as CUDA graphs{streams}"
             return
-        del graphs
         self._decline(reason)
 
     def _run_checked(self, job: Job, graph: _Graph, main: Any) -> None:
@@ -251,11 +317,12 @@ class GraphedPasses:
         """
         replayed = graph.compute(job, main)
         self._run_ordinary(job)
-        if _is_close(replayed, job.into):
+        if not self._graphs or _is_close(replayed, job.into):  # that pass may have freed them
             return
         repeated = job._replace(into=torch.empty_like(job.into))
+        noise = (graph.compute(job, main) - replayed).norm()
         self._run_ordinary(repeated)
-        noise = (repeated.into - job.into).norm() + (graph.compute(job, main) - replayed).norm()
+        noise += (repeated.into - job.into).norm()
         if (replayed - job.into).norm() > _MUCH_MORE * noise:
             raise ArgumentError(
                 "the model or the loss reads a value that has changed unnoticed, so its CUDA graph "
@@ -276,7 +343,7 @@ class GraphedPasses:
         if self._graphs:
             self._join(torch.cuda.current_stream())
             torch.cuda.current_stream().synchronize()
-            self._graphs.clear()
+            self.close()
             torch.cuda.empty_cache()
 
 

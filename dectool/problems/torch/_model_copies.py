@@ -311,7 +311,7 @@ class Copies:
             copy_tensors(self.unflatten(into).values(), parts)
 
         seeder = Seeder((self._model, self.losses))
-        passes = Passes(write, lambda: write_or_raise, self._model, self.losses, seeder)
+        passes = Passes(write, lambda: (write_or_raise, []), self._model, self.losses, seeder)
         return GraphedPasses("vmap", passes, device)
 
     def compute_loss(self, x: FloatArray, batch: Any, count: int, seed: int) -> float:
@@ -459,7 +459,7 @@ class Copies:
         """Return the parameters of one or more copies by name, as views."""
         lead = X.shape[:-1]
         return {
-            name: X[..., start:stop].view(*lead, *shape)
+            name: X[..., start:stop].view((*lead, *shape))
             for (name, shape), (start, stop) in zip(self._shapes.items(), self._places, strict=True)
         }
 

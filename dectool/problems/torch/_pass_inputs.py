@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import builtins
+import sys
 import weakref
 from collections.abc import Iterator
 from types import ModuleType
@@ -15,6 +16,7 @@ from dectool._user_code._inputs import (
     CHECKSUM,
     Contents,
     Inputs,
+    is_tensor_type,
     is_users_module,
     read_structure,
 )
@@ -30,7 +32,8 @@ _LARGE = 1 << 20
 _STATELESS = frozenset({
     "abc", "builtins", "collections", "contextlib", "copy", "dataclasses", "dectool", "einops",
     "enum", "functools", "inspect", "itertools", "math", "numbers", "numpy", "operator", "random",
-    "re", "scipy", "timm", "torch", "torchvision", "transformers", "types", "typing", "warnings",
+    "re", "scipy", "timm", "torch", "torchvision", "transformers", "types", "typing",
+    "typing_extensions", "warnings",
 })  # fmt: skip
 """Libraries that give a pass no changing value, other than draws from generators."""
 _LOOKUPS = frozenset({"environ", "getenv", "globals", "open"})
@@ -46,6 +49,9 @@ class PassInputs:
     Args:
         model: The model whose passes run.
         losses: The user's code besides the model.
+
+    Attributes:
+        shares_gpu_tensors: Whether one of them is on a GPU, and is no part of the model.
     """
 
     def __init__(self, model: torch.nn.Module, losses: Any) -> None:
@@ -57,11 +63,22 @@ class PassInputs:
             return {} if id(value) in skipped else _read_value(value)
 
         self._roots = {"model": model, "loss": losses, "builtins": builtins}
-        self._inputs = Inputs(self, self._roots, read, most=_MOST_OBJECTS)
+        self._inputs = Inputs(self, self._roots, read, most=_MOST_OBJECTS, is_read=_has_settings)
+        private = _list_private(model)
+        self._shared = self._inputs.without(private)
+        values = [value for value, _ in self._inputs.objects.values()]
+        tensors = [value for value in values if is_tensor_type(type(value)) and value.is_cuda]
+        self.shares_gpu_tensors = not private.issuperset(map(id, tensors))
+        # A tensor whose memory is replaced twice could otherwise get its old address again.
+        self._memory = [tensor.detach() for tensor in tensors if id(tensor) not in skipped]
 
     def has_changed(self) -> bool:
         """Return whether any of them has another value now."""
         return not self._inputs.is_current(self._roots, is_recent=True)
+
+    def has_shared_change(self) -> bool:
+        """Do :meth:`has_changed` quickly, for code that cannot reach this copy of the model."""
+        return not self._shared.is_current(self._roots, is_recent=True)
 
     def name_hidden_state(self) -> str:
         """Name something that can change unnoticed, such as a clock or an iterator; or nothing."""
@@ -81,6 +98,20 @@ class PassInputs:
             elif issubclass(kind, Iterator) or not (contents or _is_transparent(kind, contents)):
                 return f"an object of type {kind.__name__}"
         return ""
+
+
+def _list_private(model: torch.nn.Module) -> set[int]:
+    """Return the ids of a model's layers, and of their tables and tensors."""
+    layers = [*model.modules()]
+    tables = [one for layer in layers for one in vars(layer).values() if isinstance(one, dict)]
+    return {*map(id, (*layers, *tables, *model.parameters(), *model.buffers()))}
+
+
+def _has_settings(module: str | None) -> bool:
+    """Return whether a module's variables may change; the user's own code may be installed."""
+    if module is None or is_users_module(module):
+        return True
+    return not (_is_stateless(module) or module.partition(".")[0] in sys.stdlib_module_names)
 
 
 def _is_stateless(module: str) -> bool:
