@@ -63,7 +63,7 @@ SHARED_WAITS = Patch(
     (
         *_name_all("multiprocessing.connection", "wait Connection._recv Connection._send"),
         *_name_all("multiprocessing.queues", "Queue.get Queue.put JoinableQueue.put"),
-        "multiprocessing.queues.Queue.join_thread",
+        *_name_all("multiprocessing.queues", "Queue.join_thread SimpleQueue.put"),
         "multiprocessing.synchronize.Condition.wait_for",
         "multiprocessing.managers.BaseProxy._callmethod",
         "multiprocessing.process.BaseProcess.join",

@@ -104,7 +104,7 @@ def run_script(
         - With ``torch.multiprocessing.spawn``, all ranks run the code before the call, and only the
           first runs the code after it. All get the first rank's arguments; tensors and queues among
           them are shared, which needs one node. The call returns when the workers are done, even
-          with ``join=False``, so collect large results with a ``Queue``, or in a thread that starts
+          with ``join=False``, so collect large results with a queue, or in a thread that starts
           before the call. A worker that waits for the parent gets an error, but one that trains
           until the parent stops it never ends.
           Lightning's ``Fabric`` may start the ranks too, but ``multiprocessing.Process`` may not.

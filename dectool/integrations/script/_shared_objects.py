@@ -11,11 +11,13 @@ import math
 import os
 import select
 import sys
+import threading
 import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from multiprocessing import connection, managers, process, queues, sharedctypes, synchronize
+from multiprocessing.reduction import ForkingPickler
 from queue import Empty, Full
 from typing import Any, final
 
@@ -42,6 +44,8 @@ _CHILD = 2.0
 
 _shared: weakref.WeakSet[Any] = weakref.WeakSet()
 """The connections, queues and conditions among them that other ranks have too."""
+_senders: weakref.WeakKeyDictionary[Any, threading.Thread] = weakref.WeakKeyDictionary()
+"""By ``SimpleQueue``, the thread that sends this process's latest item."""
 _worker: int | None = None
 """The ID of this process, while it runs a worker whose waits need ``_waits``."""
 
@@ -223,6 +227,34 @@ def _has_data(pipe: Any) -> bool:
         return True
 
 
+def _put_simple(call: Callable[..., Any], queue: Any, obj: object) -> None:
+    """Do ``SimpleQueue.put``; with ``join=False``, its reader may come only after the workers."""
+    if _waits.job.join or not _is_shared(queue):
+        call(queue, obj)
+        return
+    data = bytes(ForkingPickler.dumps(obj))
+    # The script may close or drop the queue before the item is read.
+    pipe = connection.Connection(os.dup(descriptor := queue._writer.fileno()))
+    lock = queue._wlock
+    earlier = _senders.get(queue)
+
+    def send() -> None:
+        if earlier is not None:
+            earlier.join()
+        with pipe, lock:
+            pipe.send_bytes(data)
+
+    _waits.take_turn()
+    _senders[queue] = sender = threading.Thread(target=send, daemon=True)
+    deadline = time.monotonic() + _FLUSH
+    with _clock.pause_timing():
+        sender.start()
+        while sender.is_alive() and time.monotonic() < deadline:
+            if not _is_ready(descriptor, select.POLLOUT, 0.0):
+                break
+            time.sleep(1e-4)
+
+
 def _await_end(runner: Any, timeout: float | None) -> None:
     """Wait for a thread or a process that may need other ranks."""
 
@@ -330,6 +362,7 @@ def install() -> None:
     _replace(queues.Queue, "get", _get)
     _replace(queues.Queue, "put", _put)
     _replace(queues.JoinableQueue, "put", _put)
+    _replace(queues.SimpleQueue, "put", _put_simple)
     _replace(queues.Queue, "join_thread", _join_thread)
     _replace(process.BaseProcess, "join", _join_process)
     _replace(managers.BaseProxy, "_callmethod", _call_proxy)

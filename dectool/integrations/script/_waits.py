@@ -248,6 +248,6 @@ def _describe_deadlock() -> Exception:
         )
     return UnsupportedOperation(
         f"{place}, and no other worker ends that wait. The parent cannot, since spawn returns only "
-        "after the workers here, even with join=False; return large results through a Queue or a "
-        "Manager, and do the parent's part before the call, or in a thread that starts before it"
+        "after the workers here, even with join=False; return large results through a queue, "
+        "not a pipe, and do the parent's part before the call, or in a thread that starts before it"
     )

@@ -156,9 +156,10 @@ def run_together():
     mp.spawn(finish, (context.JoinableQueue(1),), 2)
     mp.spawn(read_in_thread, (context.SimpleQueue(),), 2)
     mp.start_processes(meet_at_global, nprocs=2, start_method="fork")
-    workers = mp.spawn(report, (results := context.Queue(),), 2, join=False)
-    assert [results.get(), results.get()] == [LARGE] * 2
-    assert workers.join()
+    for results in (context.Queue(), context.SimpleQueue()):
+        workers = mp.spawn(report, (results,), 2, join=False)
+        assert [results.get(), results.get()] == [LARGE] * 2
+        assert workers.join()
 
 
 def run_with_reader():
@@ -179,9 +180,10 @@ def run_with_reader():
 
 def run_in_vain():
     _waits._PATIENCE = 0.3
-    way_out = UnsupportedOperation, r"spawned_waits.py, line \d+.*join=False.* through a Queue"
+    way_out = UnsupportedOperation, r"spawned_waits.py, line \d+.*join=False.* through a queue"
     event = context.Event()
-    for call in (event.wait, partial(context.SimpleQueue().put, LARGE), partial(poll, event)):
+    ends = mp.Pipe()
+    for call in (event.wait, partial(ends[0].send, LARGE), partial(poll, event)):
         mp.spawn(refuse, (call, *way_out), 2, join=False)
     event.set()
     if sys.argv[2] == "sim":
