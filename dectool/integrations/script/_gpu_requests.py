@@ -79,10 +79,12 @@ def _note_answer(code: CodeType, offset: int, answer: int) -> None:
     global _has_too_few
     if _state.rank is None:
         return
-    if answer >= (_state.rank.local_size if code.co_name == "device_count" else 1):
+    is_count = code.co_name == "device_count"
+    if answer >= (_state.rank.local_size if is_count else 1):
         return
-    caller = sys._getframe(1)
-    while caller.f_back and _is_in_cuda(caller):
+    caller = sys._getframe(2)  # the frame in between is that of the query
+    # Other queries pass the lack of any GPU on, whereas CUDA's start counts them for itself.
+    while not is_count and caller.f_back and _is_in_cuda(caller):
         caller = caller.f_back
     # PyTorch asks for its own purposes, except where it loads tensors onto a GPU.
     is_loading = caller.f_globals.get("__name__") == "torch.serialization"
