@@ -17,7 +17,7 @@ import sys
 import threading
 import traceback
 import types
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from multiprocessing.context import set_spawning_popen
 from multiprocessing.reduction import ForkingPickler
@@ -58,7 +58,7 @@ class _Call(NamedTuple):
 
     fn: Callable[..., object]
     args: Sequence[object]
-    inherited: dict[str, object]
+    inherited: Mapping[str, object]
     shared: list[object]
 
 
