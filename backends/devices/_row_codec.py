@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any, final
@@ -25,6 +26,8 @@ from dectool.compression import Compressor
 
 _PLANS = 256
 """Sequences that are kept; a step may compress each layer of a model."""
+_MOST_CALLS = 65_535
+"""Calls in a batch; they lie along the y axis of a launch's grid, which CUDA limits."""
 
 
 @final
@@ -91,9 +94,9 @@ def _allocate(like: Any, n: int, nbytes: int) -> Any:
 
 @lru_cache(_PLANS)
 def _plan(kernel: Encode | Decode, n: int, *spans: tuple[int, int]) -> KernelSequence:
-    """Return one batch of n calls, given the size and the stride of each operand's rows [byte]."""
+    """Return n calls in batches, given the size and the stride of each operand's rows [byte]."""
     calls = []
     for row in range(n):
         regions = [MemoryRegion(row * stride, size, k) for k, (size, stride) in enumerate(spans)]
         calls.append(KernelCall(kernel, tuple(regions)))
-    return KernelSequence([calls])
+    return KernelSequence([*itertools.batched(calls, _MOST_CALLS, strict=False)])

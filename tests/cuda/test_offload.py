@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import numpy as np
 import pytest
 import torch
 
 import dectool
-from dectool import algorithms, problems
+from dectool import algorithms, compression, problems
+from dectool.backends.devices import _row_codec
+from dectool.backends.devices._device import Decode
 from examples.solve_on_gpus import Tracking
 from tests.cuda import step_costs
 from tests.cuda.checks import checked
@@ -26,6 +30,20 @@ def test_a_network_has_the_history_of_the_cpu(gpus):
 
 def test_the_kernels_compress_all_ranks_at_once(gpus):
     run_on_one_gpu(gpus, lambda: [*map(offloading.check_compressor, offloading.KERNELS)])
+
+
+def test_the_kernels_compress_the_ranks_in_several_launches(gpus):
+    def compress_in_pairs():
+        with patch.multiple(_row_codec, _MOST_CALLS=2, _plan=_row_codec._plan.__wrapped__):
+            return [*map(offloading.check_compressor, offloading.KERNELS)]
+
+    run_on_one_gpu(gpus, compress_in_pairs)
+
+
+def test_no_launch_has_more_ranks_than_a_grid_of_cuda_has_rows():
+    kernel = Decode(compression.MinMax8(), 8, "float32")
+    sequence = _row_codec._plan.__wrapped__(kernel, 70_000, (32, 32), (16, 16))
+    assert [*map(len, sequence.batches)] == [65_535, 4465]
 
 
 def test_generated_steps_equal_the_cpus_also_after_a_resume(gpus):

@@ -3,6 +3,8 @@
 import numpy as np
 import pytest
 
+import dectool
+from dectool import algorithms, compression, topology
 from tests.devices import placement, solves
 
 
@@ -29,3 +31,19 @@ def test_generated_steps_equal_those_with_offload():
 
 def test_a_run_with_little_memory_ends_alike():
     placement.check_little_memory()
+
+
+class CompressedGossip(algorithms.Algorithm):
+    def init(self, comm, x, grad):
+        return algorithms.State(x=x)
+
+    def step(self, comm, s, grad):
+        return s.replace(x=comm.neighbor_allreduce(s.x, compressor=compression.MinMax8()))
+
+
+def test_the_kernels_compress_more_ranks_than_one_launch_takes():
+    x0 = np.random.default_rng(0).normal(size=(70_000, 8))
+    options = {"topology": topology.ring(len(x0)), "x0": x0, "steps": 2, "check": False}
+    found = dectool.solve(CompressedGossip(), None, device="cuda", offload=False, **options)
+    expected = dectool.solve(CompressedGossip(), None, **options)
+    np.testing.assert_allclose(found.x, expected.x, rtol=0, atol=1e-9)
