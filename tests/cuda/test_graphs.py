@@ -80,6 +80,15 @@ def test_no_graph_outlives_an_interrupted_run(gpus, backend):
     run_with_graphs(gpus, graphs.check_interrupted_replay, backend)
 
 
+@pytest.mark.parametrize("size", [1e-3, 0.2])
+def test_a_graph_may_differ_as_little_as_repeated_ordinary_passes_do(gpus, size):
+    run_with_graphs(gpus, graphs.check_rounding, size)
+
+
+def test_graphs_that_are_freed_at_different_times_share_no_stream(gpus):
+    run_with_graphs(gpus, graphs.check_nested_run)
+
+
 def test_a_model_that_names_the_gpu_is_told_which_line_to_change(gpus):
     run_with_graphs(gpus, graphs.check_named_gpu)
 

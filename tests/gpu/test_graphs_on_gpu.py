@@ -5,7 +5,9 @@ import pytest
 import torch
 from torch import nn
 
-from dectool import problems
+import dectool
+from benchmarks.simulation.resnet import resnet20
+from dectool import algorithms, problems
 from tests.problems import graphs, models
 
 
@@ -135,6 +137,10 @@ def test_no_graph_outlives_an_interrupted_run(backend):
     graphs.check_interrupted_replay(backend)
 
 
+def test_graphs_that_are_freed_at_different_times_share_no_stream():
+    graphs.check_nested_run()
+
+
 def test_a_model_that_names_the_gpu_is_told_which_line_to_change():
     graphs.check_named_gpu()
 
@@ -156,3 +162,26 @@ def test_a_recurrent_layer_that_packs_its_weights_in_each_pass_keeps_its_graphs(
     problem = graphs.create_problem("dropout", extra=lambda: Flattens(kind), dtype=torch.float32)
     options = {"steps": 12, "record_every": 1, "on_record": overwrite_free_memory}
     assert graphs.compare_with_ordinary(problem, tolerance=0, **options).endswith("on 3 streams")
+
+
+def train_at_a_real_size(model, inputs, batch_size):
+    """Return the passes of a run that is long enough for three comparisons of its graphs."""
+    problem = problems.Network(model, (inputs, torch.randint(10, (len(inputs),))), n=4)
+    options = {"steps": 70, "record_every": 70, "batch_size": batch_size, "device": "cuda"}
+    return dectool.solve(algorithms.ATC(lr=0.02), problem, **options).about["passes"]
+
+
+def test_a_resnet_keeps_its_graphs_under_the_default_settings_of_cudnn(monkeypatch):
+    monkeypatch.setattr(torch.backends.cudnn, "deterministic", False)
+    torch.manual_seed(0)
+    passes = train_at_a_real_size(resnet20(), torch.randn(512, 3, 32, 32), 32)
+    assert passes.endswith("on 4 streams"), passes
+
+
+def test_attention_in_bfloat16_keeps_its_graphs():
+    torch.manual_seed(0)
+    blocks = [nn.TransformerEncoderLayer(256, 4, 512, batch_first=True) for _ in range(4)]
+    head = nn.AdaptiveAvgPool2d((1, 256)), nn.Flatten(), nn.Linear(256, 10)
+    model = nn.Sequential(nn.Embedding(100, 256), MixedPrecision(*blocks), *head)
+    passes = train_at_a_real_size(model, torch.randint(100, (32, 512)), 4)
+    assert passes.endswith("on 4 streams"), passes

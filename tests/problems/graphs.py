@@ -4,6 +4,7 @@ import functools
 import gc
 import importlib
 import io
+import itertools
 import math
 import sys
 import tempfile
@@ -461,6 +462,38 @@ def check_interrupted_replay(backend):
         assert not alive
     finally:
         gc.enable()
+
+
+def check_rounding(size):
+    """Each pass has another relative error of some size, as from atomic sums under TF32."""
+    write, signs = _rank_passes._write_gradient, itertools.cycle([1, -1, 0])
+
+    def write_gradient(*arguments):
+        write(*arguments)
+        arguments[-1].mul_(1 + size * next(signs))
+
+    with patch.object(_rank_passes, "_write_gradient", write_gradient):
+        passes = solve(create_problem("batch norm"), steps=12).about["passes"]
+    assert passes.endswith("on 3 streams" if size < 0.01 else "than an ordinary pass")
+
+
+def check_nested_run():
+    """The graphs of a run within a record have other streams, which later runs use again."""
+    capture, streams = _capture.capture, []
+
+    def note_stream(work, generator):
+        streams.append(torch.cuda.current_stream())
+        return capture(work, generator)
+
+    def personalize(record):
+        if record["step"] in (2, 3):
+            solve(create_problem("batch norm"), steps=2)
+
+    with patch.object(_capture, "capture", note_stream):
+        solve(create_problem("batch norm"), record_every=1, on_record=personalize)
+    outer, first, second = itertools.batched(streams[-9:], 3, strict=True)
+    assert first == second
+    assert len({*outer, *first}) == 6
 
 
 class NamesGpu(nn.Module):

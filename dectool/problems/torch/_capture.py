@@ -2,19 +2,42 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
+from weakref import WeakKeyDictionary
 
 import torch
 
 from dectool._utils._torch_compat import abandon_capture
+
+_borrowed: WeakKeyDictionary[object, list[int]] = WeakKeyDictionary()
+"""The numbers of the streams of each owner of graphs."""
 
 
 @cache  # cuBLAS keeps a workspace for each stream that it has seen
 def get_stream(device: torch.device, index: int) -> torch.cuda.Stream:
     """Return one of the process's streams for graphs."""
     return torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
+
+
+def borrow_stream(owner: object, device: torch.device, index: int) -> torch.cuda.Stream:
+    """Return one of an owner's streams, which the graphs of no other owner use.
+
+    In PyTorch 2.12 to 2.14, freeing a graph frees the cuBLAS workspace of its stream, to which
+    other graphs of that stream would go on writing.
+    """
+    own = _borrowed.setdefault(owner, [])
+    while len(own) <= index:
+        taken = {*itertools.chain(*_borrowed.values())}
+        own.append(next(number for number in itertools.count() if number not in taken))
+    return get_stream(device, own[index])
+
+
+def return_streams(owner: object) -> None:
+    """Note that an owner has freed all its graphs."""
+    _borrowed.pop(owner, None)
 
 
 @cache

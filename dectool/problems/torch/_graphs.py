@@ -11,6 +11,7 @@ wrong, so it raises.
 from __future__ import annotations
 
 import itertools
+import math
 import traceback
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
@@ -39,6 +40,13 @@ _CHECK_FACTOR = 8
 """Calls with graphs are compared with an ordinary pass at the powers of this number."""
 _TOLERANCES = {torch.float32: 1e-4, torch.float64: 1e-9}
 """Relative error of a gradient that the order of a GPU's atomic sums may cause."""
+_ALIKE = 10
+"""Factor by which a graph may differ more from an ordinary pass than a repetition of that does.
+
+Layers in TF32 or half precision magnify the error of an atomic sum beyond the tolerances.
+"""
+_MOST_ERROR = 0.05
+"""Relative error that counts as rounding under no circumstances."""
 _MUCH_MORE = 100
 """Factor by which a difference must exceed that between repetitions to prove a graph wrong."""
 _DIFFERENT = "a graph gave another gradient than an ordinary pass"
@@ -160,6 +168,7 @@ class GraphedPasses:
         self._seen: set[Hashable] = set()
         self._calls: Counter[Hashable] = Counter()
         self._unconfirmed: set[Hashable] = set()
+        self._noise = 0.0  # the largest relative error between repeated ordinary passes
         self._notes["passes"] = name
         device.passes.append(self)
 
@@ -192,10 +201,11 @@ class GraphedPasses:
                 self._run_checked(job, graph, torch.cuda.current_stream())
 
     def close(self) -> None:
-        """Free the graphs. From PyTorch 2.12, doing so later frees a workspace of newer ones."""
+        """Free the graphs, and let others use their streams."""
         for graph in itertools.chain(*self._graphs.values()):
             graph.close()
         self._graphs.clear()
+        _capture.return_streams(self)
 
     def _watch_reading(self, jobs: Iterable[Job]) -> Iterator[Job]:
         """Yield jobs whose dataset or collator may set what a pass reads, such as mixup's share."""
@@ -287,12 +297,13 @@ class GraphedPasses:
         spare = read_memory(self._place).unreserved // 2
         try:
             self._try_pass(job)
+            self._repeat(job)
             torch.cuda.empty_cache()
             start = torch.cuda.memory_reserved(self._place)
             for index in range(most):
-                stream = _capture.get_stream(self._place, index)
+                stream = _capture.borrow_stream(self, self._place, index)
                 graphs.append(_Graph(self._passes, job, stream))
-                if not _is_close(graphs[-1].compute(job, main), job.into):
+                if not self._is_close(graphs[-1].compute(job, main), job.into):
                     raise DeclinedError(_DIFFERENT)
                 taken = torch.cuda.memory_reserved(self._place) - start
                 if taken > spare:
@@ -317,18 +328,31 @@ class GraphedPasses:
         """
         replayed = graph.compute(job, main)
         self._run_ordinary(job)
-        if not self._graphs or _is_close(replayed, job.into):  # that pass may have freed them
+        if not self._graphs or self._is_close(replayed, job.into):  # that pass may free them
             return
-        repeated = job._replace(into=torch.empty_like(job.into))
-        noise = (graph.compute(job, main) - replayed).norm()
-        self._run_ordinary(repeated)
-        noise += (repeated.into - job.into).norm()
+        repeated = self._repeat(job)
+        if self._is_close(replayed, job.into):
+            return
+        noise = (repeated - job.into).norm() + (graph.compute(job, main) - replayed).norm()
         if (replayed - job.into).norm() > _MUCH_MORE * noise:
             raise ArgumentError(
                 "the model or the loss reads a value that has changed unnoticed, so its CUDA graph "
                 "has given wrong gradients; keep that value in an attribute or a global variable"
             )
         self._decline(_DIFFERENT)
+
+    def _repeat(self, job: Job) -> torch.Tensor:
+        """Return the result of another ordinary pass, and note how much it differs."""
+        result = torch.empty_like(job.into)
+        with self._passes.seeder.seed(job.seed, self._place):
+            self._passes.write(job.x, job.batch, result)
+        self._noise = max(self._noise, _measure_error(result, job.into))
+        return result
+
+    def _is_close(self, actual: torch.Tensor, expected: torch.Tensor) -> bool:
+        """Return whether gradients agree up to rounding."""
+        tolerance = max(_TOLERANCES[actual.dtype], min(_ALIKE * self._noise, _MOST_ERROR))
+        return _measure_error(actual, expected) <= tolerance
 
     def _join(self, main: Any) -> None:
         for stream in {graph.stream for graph in itertools.chain(*self._graphs.values())}:
@@ -392,8 +416,9 @@ def _is_power(number: int, base: int) -> bool:
     return number == base or (number % base == 0 and _is_power(number // base, base))
 
 
-def _is_close(actual: torch.Tensor, expected: torch.Tensor) -> bool:
-    """Return whether gradients agree up to rounding; those of a diverged run show nothing."""
+def _measure_error(actual: torch.Tensor, expected: torch.Tensor) -> float:
+    """Return the largest relative error of some gradients; those of a diverged run show nothing."""
     error = torch.linalg.vector_norm(actual - expected, dim=-1)
     length = torch.linalg.vector_norm(expected, dim=-1)
-    return bool(((error <= _TOLERANCES[actual.dtype] * length) | ~length.isfinite()).all())
+    relative = torch.where((error == 0) | ~length.isfinite(), 0.0, error / length)
+    return float(relative.nan_to_num(math.inf).max())
