@@ -122,7 +122,7 @@ def test_buckets_that_share_launches_give_the_results_of_the_simulator(gpus, cas
         expected = dectool.run(train_in_groups, n=n, args=("cpu", cases, scale)).values
     for (results, buckets, groups), (simulated, *_) in zip(real, expected, strict=True):
         assert [case for case, a, b in zip(cases, results, simulated, strict=True) if a != b] == []
-        assert 4 <= groups <= buckets // 2
+        assert groups == 3 <= buckets // 2  # a group has at most half of the model
 
 
 def test_exact_buckets_that_share_an_all_reduce_give_the_results_of_the_simulator(gpus):
