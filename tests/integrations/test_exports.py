@@ -11,6 +11,7 @@ import joblib
 import numpy as np
 import pytest
 import safetensors.numpy
+import scipy.io
 import torch
 from matplotlib.image import imsave
 
@@ -38,6 +39,8 @@ ARRAYS = {
     "a pickled buffer": lambda file: pickle.dump(X, file, protocol=5),
     "a pickled tensor": lambda file: pickle.dump(torch.from_numpy(X), file),
     "joblib": lambda file: joblib.dump(X, file),
+    "compressed joblib": lambda file: joblib.dump(X, file, compress=3),
+    "MATLAB": lambda file: scipy.io.savemat(file, {"x": X}),
     "gzip": lambda file: file.write(gzip.compress(pickle.dumps(X))),
     "xz": lambda file: file.write(lzma.compress(pickle.dumps(X))),
     # The fields ir_version and producer_name of a ModelProto.

@@ -9,6 +9,7 @@ from __future__ import annotations
 import bz2
 import codecs
 import gzip
+import io
 import lzma
 import os
 import re
@@ -34,6 +35,7 @@ _ARRAY_FORMATS = re.compile(
     \x93NUMPY
     | \x89HDF
     | GGUF
+    | MATLAB\x20[57]
     | .{4}\x00{4}\{"  # safetensors: the length of a header in JSON
     | \x08[\x03-\x1f][\x12\x1a\x22\x28\x32\x3a\x42]  # ONNX: its version, and the next field
     """,
@@ -110,6 +112,9 @@ def _has_arrays(file: IO[bytes]) -> bool:
     if head.startswith(b"PK\x03\x04"):  # as PyTorch and np.savez write
         with zipfile.ZipFile(file) as archive:
             return any(_has_arrays(archive.open(name)) for name in archive.namelist())
+    if re.match(rb"x[\x01^\x9c\xda]", head):  # zlib, as joblib writes; a raw array may begin so too
+        with suppress(zlib.error):
+            return _has_arrays(io.BytesIO(zlib.decompressobj().decompress(head, _SEARCHED)))
     for signature, decompress in _DECOMPRESSORS.items():
         if head.startswith(signature):
             with decompress(file) as content:
