@@ -64,12 +64,14 @@ SHARED_WAITS = Patch(
         *_name_all("multiprocessing.connection", "wait Connection._recv Connection._send"),
         *_name_all("multiprocessing.queues", "Queue.get Queue.put JoinableQueue.put"),
         *_name_all("multiprocessing.queues", "Queue.join_thread SimpleQueue.put"),
-        "multiprocessing.synchronize.Condition.wait_for",
+        *_name_all("multiprocessing.connection", "Connection.send Connection.send_bytes"),
+        "multiprocessing.queues.Queue.put_nowait",
+        *_name_all("multiprocessing.synchronize", "Condition.wait_for Event.set"),
         "multiprocessing.managers.BaseProxy._callmethod",
         "multiprocessing.process.BaseProcess.join",
     ),
     "Lets the other simulated ranks run while a worker of `spawn` waits at an object that they "
-    "share, and raises if nothing can end the wait.",
+    "share, and raises if nothing can end the wait, or if the parent signals too late.",
     _SCRIPT,
 )
 ABANDONED_THREADS = Patch(

@@ -22,6 +22,14 @@ def test_workers_wait_for_each_other_on_the_simulated_clock():
     run("run_together")
 
 
+def test_what_a_worker_changes_reaches_neither_the_parent_nor_later_workers():
+    run("run_twice")
+
+
+def test_a_parent_that_sends_after_its_workers_have_timed_out_is_refused():
+    run("run_too_late")
+
+
 def test_a_thread_of_the_parent_reads_while_the_workers_run():
     assert run("run_with_reader").count("a rank exits") == 2
 

@@ -105,7 +105,7 @@ class _Semaphore:
         if not _is_in_worker():
             return bool(self._native.acquire(block, timeout))
         attempt = functools.partial(self._native.acquire, True)
-        return _waits.wait(self, attempt, timeout if block else 0.0)
+        return _waits.wait(self, attempt, timeout if block else 0.0, is_flag=True)
 
     def release(self) -> None:
         if _is_in_worker():
@@ -292,14 +292,20 @@ def _call_proxy(
     remote = functools.partial(call, proxy)
     kwds = kwds or {}
     if not _is_in_worker():
+        if methodname in ("put", "put_nowait") or (
+            isinstance(proxy, _EVENT) and methodname == "set"
+        ):
+            _waits.refuse_late_signal()
         return remote(methodname, args, kwds)
     if isinstance(proxy, _EVENT) and methodname in ("wait", "is_set"):
         limit = args[0] if args else 0.0
-        return _waits.wait(proxy, lambda seconds: remote("wait", (seconds,)), limit)
+        return _waits.wait(proxy, lambda seconds: remote("wait", (seconds,)), limit, is_flag=True)
     if isinstance(proxy, _LOCK) and methodname == "acquire":
         limit = _find_timeout(*args)
         limit = None if limit == -1 else limit  # as for the locks of threads
-        return _waits.wait(proxy, lambda seconds: remote("acquire", (True, seconds)), limit)
+        return _waits.wait(
+            proxy, lambda seconds: remote("acquire", (True, seconds)), limit, is_flag=True
+        )
     if proxy._token.typeid in _QUEUES and methodname in ("get", "put"):
         return _use_queue(proxy, remote, methodname, args, dict(kwds))
     if proxy._token.typeid in _QUEUES and methodname == "empty":
@@ -345,6 +351,13 @@ def _use_queue(
     return results[0]
 
 
+def _signal(call: Callable[..., Any], *args: Any, **named: Any) -> Any:
+    """Do a call by which the parent may address its workers, unless a library makes it."""
+    if _waits.missed_by and is_scripts(sys._getframe(2)):
+        _waits.refuse_late_signal()
+    return call(*args, **named)
+
+
 def _replace(owner: object, name: str, route: Callable[..., Any]) -> None:
     call = getattr(owner, name)
 
@@ -366,3 +379,9 @@ def install() -> None:
     _replace(queues.Queue, "join_thread", _join_thread)
     _replace(process.BaseProcess, "join", _join_process)
     _replace(managers.BaseProxy, "_callmethod", _call_proxy)
+    for kind in (queues.Queue, queues.JoinableQueue, queues.SimpleQueue):
+        _replace(kind, "put", _signal)
+    _replace(queues.Queue, "put_nowait", _signal)
+    _replace(connection.Connection, "send", _signal)
+    _replace(connection.Connection, "send_bytes", _signal)
+    _replace(synchronize.Event, "set", _signal)

@@ -116,7 +116,7 @@ def _spawn(
         # If the parent could not pickle its arguments, this rank uses its own.
         _run_worker(index, unpickle(pickled, "script store") or _Call(fn, args, {}, []))
         _waits.take_turn()
-        store.set(f"{key}/done", "")
+        store.set(f"{key}/done", _waits.gave_up_at)
     # Only the parent gets here. dismiss() later releases these workers.
     _workers = members[1:]
     _waits.job = _describe_job(nprocs, join)
@@ -124,19 +124,28 @@ def _spawn(
     inherited = {name: one for name, one in names.items() if isinstance(one, _shared_objects.KINDS)}
     call = _Call(fn, args, inherited, [])
     calls = [_pickle(call) for _ in _workers]  # a descriptor can be fetched only once
-    if not (_workers or join):
-        with suppress(UnsupportedOperation):  # this only lists the shared objects
-            _pickle(call)
+    # The first worker gets a copy too, since it may change its arguments.
+    with suppress(UnsupportedOperation):  # a single worker shares nothing with other ranks
+        call = unpickle(_pickle(call), "this process") or call
     number = next(_numbers)
     _waits.take_turn()
     for worker, pickled in zip(_workers, calls, strict=True):
         authkey = bytes(multiprocessing.current_process().authkey)
         store.set(f"spawn/{number}/{worker}", pickle.dumps((authkey, _waits.job, pickled)))
     _run_worker(0, call)
-    _waits.wait_for_keys([f"spawn/{number}/{worker}/done" for worker in _workers])
-    # With join=False, the script expects a ProcessContext.
-    finished = types.SimpleNamespace(join=lambda *a, **k: True, pids=list, processes=[])
-    return None if join else finished
+    done = [f"spawn/{number}/{worker}/done" for worker in _workers]
+    _waits.wait_for_keys(done)
+    if join:
+        return None
+    places = [_waits.gave_up_at, *(store.get(key).decode() for key in done)]
+    _waits.missed_by = next(filter(None, places), "")
+    return types.SimpleNamespace(join=_join, pids=list, processes=[])  # as a ProcessContext
+
+
+def _join(timeout: float | None = None, grace_period: float | None = None) -> bool:
+    """Do ``ProcessContext.join``, after which the script knows that its workers have ended."""
+    _waits.missed_by = ""
+    return True
 
 
 def _describe_job(size: int, join: bool) -> _waits.Job:
@@ -214,13 +223,19 @@ def _pickle(call: _Call) -> bytes:
 
 def _run_worker(index: int, call: _Call) -> None:
     """Call the function of ``spawn``, and clean up as the end of its process would."""
-    getattr(call.fn, "__globals__", {}).update(call.inherited)
+    variables = getattr(call.fn, "__globals__", {})
+    earlier = dict(variables)
+    variables.update(call.inherited)
+    _waits.gave_up_at = ""
+    _waits.missed_by = ""
     with _shared_objects.sharing(call.shared):
         try:
             call.fn(index, *call.args)
         except SystemExit as error:
             if error.code not in (None, 0):
                 raise
+    if not _waits.job.has_helpers:  # a thread of the parent may have assigned to them
+        variables.update(earlier)
     if dist.is_initialized():  # it would have ended with the worker's process
         dist.destroy_process_group()
 

@@ -39,6 +39,11 @@ _POLLS = 50
 """Number of failed tests of one object from which a worker may be waiting in a loop."""
 _WAITING = "spawn/waiting"
 """The key of the number of real ranks that are in a long wait."""
+_WAY_OUT = (
+    "Here, spawn returns only after the workers, even with join=False; return large results "
+    "through a queue, not a pipe, and do the parent's part before the call, or in a thread that "
+    "starts before it"
+)
 
 
 class Job(NamedTuple):
@@ -59,6 +64,11 @@ class Job(NamedTuple):
 
 job = Job(0, join=True, has_helpers=False, signals_later=False)
 """The latest one."""
+
+gave_up_at = ""
+"""The rank and the line at which this worker of a job with ``join=False`` first waited in vain."""
+missed_by = ""
+"""The same for any worker, in the parent, from the return of ``spawn`` until its ``join``."""
 
 _turn_at = -math.inf
 _failures: dict[int, tuple[int, float, int]] = {}
@@ -93,13 +103,18 @@ def _give_way(clock: _clock.ScriptClock, seconds: float = 0.0) -> None:
     _turn_at = clock.clock.peek()
 
 
-def wait(subject: object, attempt: Attempt, timeout: float | None = None) -> bool:
+def wait(
+    subject: object, attempt: Attempt, timeout: float | None = None, *, is_flag: bool = False
+) -> bool:
     """Return whether an attempt on a shared object has succeeded within a time [s].
+
+    With ``is_flag``, the object is a lock or an event, whose mere test misses no message.
 
     Raises:
         UnsupportedOperation: It needs a parent that has passed ``join=False``.
         DeadlockError: Nothing can end the wait.
     """
+    global gave_up_at
     timeout = math.inf if timeout is None else timeout
     if threading.current_thread() is not threading.main_thread():
         return _wait_in_thread(attempt, timeout)
@@ -109,9 +124,20 @@ def wait(subject: object, attempt: Attempt, timeout: float | None = None) -> boo
         return True
     if (clock := _clock.active) is not None and timeout <= 0:
         clock.stopwatch.poll(clock.clock.peek(), idle=_TURN)
+    if not (job.join or gave_up_at) and (timeout > 0 or not is_flag):
+        gave_up_at = _name_place()
     if job.signals_later:
-        _count_failure(id(subject))
+        _count_failure(id(subject), max(1, round(timeout / _PAUSE)))
     return False
+
+
+def refuse_late_signal() -> None:
+    """Raise if the parent signals to workers that have waited in vain, and ended since."""
+    if missed_by and threading.current_thread() is threading.main_thread():
+        raise UnsupportedOperation(
+            f"the parent sends too late at {calling_line()}: {missed_by} in vain, and then ends. "
+            f"{_WAY_OUT}"
+        )
 
 
 def wait_for_keys(keys: list[str]) -> None:
@@ -229,25 +255,25 @@ def _wait_in_thread(attempt: Attempt, timeout: float) -> bool:
     return True
 
 
-def _count_failure(key: int) -> None:
+def _count_failure(key: int, tests: int) -> None:
     """Raise if a worker has done nothing for long but to test an object for the parent's signal."""
     comm = _state.current().comm
     count, since, sent = _failures.pop(key, None) or (0, time.monotonic(), comm.bytes_sent)
     if count < _POLLS or time.monotonic() - since < 2 * _find_patience():
-        _failures[key] = count + 1, since, sent
+        _failures[key] = count + tests, since, sent
     elif comm.bytes_sent == sent:
         raise _describe_deadlock()
 
 
+def _name_place() -> str:
+    return f"rank {_state.current().comm.rank} waits at {calling_line()}"
+
+
 def _describe_deadlock() -> Exception:
-    place = f"rank {_state.current().comm.rank} waits at {calling_line()}"
+    place = _name_place()
     if job.join:
         return DeadlockError(
             f"{place}, and all other workers of spawn wait too or have ended; check that each "
             "reaches its barriers, and that every queue and pipe has a reader and a writer"
         )
-    return UnsupportedOperation(
-        f"{place}, and no other worker ends that wait. The parent cannot, since spawn returns only "
-        "after the workers here, even with join=False; return large results through a queue, "
-        "not a pipe, and do the parent's part before the call, or in a thread that starts before it"
-    )
+    return UnsupportedOperation(f"{place}, and no other worker ends that wait. {_WAY_OUT}")

@@ -1,6 +1,7 @@
 """Workers of ``spawn`` that wait for each other, with one call for each kind of wait."""
 
 import atexit
+import contextlib
 import queue
 import sys
 import threading
@@ -13,9 +14,10 @@ import torch.distributed as dist
 import torch.multiprocessing as mp
 
 from dectool.errors import DeadlockError, UnsupportedOperation
-from dectool.integrations.script import _waits
+from dectool.integrations.script import _spawn, _waits
 
 LARGE = bytes(range(256)) * 4096
+best = 0
 
 
 def takes(seconds, call):
@@ -138,6 +140,46 @@ def refuse(rank, call, error, words):
 def poll(event):
     while not event.is_set():
         time.sleep(0.01)
+
+
+def halve(rank, settings):
+    global best
+    assert (settings, best) == ({"batch_size": 8}, 0)
+    settings["batch_size"] //= 2
+    best = 1
+
+
+def take_job(rank, ask):
+    if rank:
+        with contextlib.suppress(queue.Empty):
+            ask()
+
+
+def run_twice():
+    _spawn._HELPERS = "(?!)"  # this file has threads for other workers
+    settings = {"batch_size": 8}
+    for _ in range(2):
+        mp.spawn(halve, (settings,), 2)
+    assert (settings, best) == ({"batch_size": 8}, 0)
+
+
+def run_too_late():
+    jobs = context.Queue()
+    event = context.Event()
+    ends = mp.Pipe()
+    for ask, send in [
+        (partial(jobs.get, timeout=0.01), lambda: jobs.put(1)),
+        (jobs.get_nowait, lambda: jobs.put_nowait(1)),
+        (ends[0].poll, lambda: ends[1].send(1)),
+        (partial(event.wait, 0.01), lambda: event.set()),
+    ]:
+        workers = mp.spawn(take_job, (ask,), 2, join=False)
+        with pytest.raises(UnsupportedOperation, match=r"too late.*rank 1 waits.*before the call"):
+            send()
+        assert workers.join()
+    jobs.put(1)  # for later workers, since these are known to have ended
+    mp.spawn(take_job, (event.is_set,), 2, join=False)
+    event.set()  # a request to stop, which nothing has waited for
 
 
 def run_together():
