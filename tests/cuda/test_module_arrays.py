@@ -8,12 +8,23 @@ import sys
 import numpy as np
 import pytest
 
+import dectool
 from dectool._user_code._variables import digest_roots
 from dectool._user_code.hashing._digest import Digest
 from dectool.backends._jobs._changed_variables import Imports
 from dectool.errors import ArgumentTypeError
+from tests.clusters import import_module
+from tests.cuda.conftest import RANKS
 
 pytestmark = [pytest.mark.cuda_build, pytest.mark.slow]
+
+
+@pytest.fixture(scope="module")
+def own_rank(stub_env):
+    """Unlike the shared ranks, it may open a second GPU, and has no modules of other tests."""
+    with dectool.Cluster(1, env=stub_env | RANKS) as cluster:
+        cluster.run(import_module, args=["tests.cuda.stub.kernels"])
+        yield cluster
 
 
 def check_hashes(comm, library):
@@ -39,8 +50,8 @@ def check_hashes(comm, library):
     assert len({digest(create(values)) for values in others}) == len(others)
 
 
-def test_the_hash_of_a_tensor_has_its_values_but_not_its_gpu(gpus):
-    gpus.run(check_hashes, 1, args=["torch"])
+def test_the_hash_of_a_tensor_has_its_values_but_not_its_gpu(own_rank):
+    own_rank.run(check_hashes, args=["torch"])
 
 
 def test_so_has_that_of_a_cupy_array(cupy_gpus):
@@ -67,7 +78,7 @@ def check_changes(comm, folder):
     del sys.modules["on_gpu_here"]
 
 
-def test_a_tensor_stays_unless_the_script_has_changed_it(gpus, tmp_path):
+def test_a_tensor_stays_unless_the_script_has_changed_it(own_rank, tmp_path):
     text = "import torch\nLR = 1\nW = torch.ones(5000, device='cuda')"
     (tmp_path / "on_gpu_here.py").write_text(text)
-    gpus.run(check_changes, 1, args=[str(tmp_path)])
+    own_rank.run(check_changes, args=[str(tmp_path)])
