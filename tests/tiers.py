@@ -156,11 +156,9 @@ def choose_ci(measured: Measurements, promises: list[str]) -> Selection:
 
 
 def list_nightly(measured: Iterable[str], ci: set[str], before: set[str]) -> dict[str, set[str]]:
-    """Return the nightly cases by test; a test that is not measured stays in its tier."""
-    remeasured = set(map(name_test, measured))
-    kept = {case for case in before if name_test(case) not in remeasured}
+    """Return the nightly cases by test; a case that is not measured stays in its tier."""
     tests = defaultdict(set)
-    for case in kept | (set(measured) - ci):
+    for case in before.union(measured) - ci:
         tests[name_test(case)].add(case)
     return tests
 
@@ -170,11 +168,12 @@ def main(folder: Path) -> None:
     measured = load(folder)
     if not measured.cases:
         sys.exit(f"{folder} has no measurement; run make measure")
-    before = read_nightly()
+    promises = read_promises()
+    before = {case for case in read_nightly() if not is_promised(case, promises)}
     tests = set(filter(is_defined, {*map(name_test, [*measured.cases, *before])}))
     for case in [case for case in measured.cases if name_test(case) not in tests]:
         del measured.cases[case]
-    ci = choose_ci(measured, read_promises())
+    ci = choose_ci(measured, promises)
     nightly = list_nightly(measured.cases, ci.cases, before)
     existing = {test: cases for test, cases in nightly.items() if test in tests}
     NIGHTLY.write_text(format_list(NIGHTLY, existing), "utf-8")

@@ -223,10 +223,10 @@ def test_a_small_package_is_covered_although_it_hardly_counts_in_the_whole():
     assert choose(cases, names=names) == {"most", "small"}
 
 
-def test_a_test_that_is_not_measured_again_stays_in_its_tier():
-    before = {"other[1]", "again[1]", "again[gone]"}
+def test_a_case_that_is_not_measured_again_stays_in_its_tier():
+    before = {"other[1]", "again[1]", "again[3]"}
     nightly = list_nightly(["again[1]", "again[2]"], {"again[1]"}, before)
-    assert nightly == {"other": {"other[1]"}, "again": {"again[2]"}}
+    assert nightly == {"other": {"other[1]"}, "again": {"again[2]", "again[3]"}}
 
 
 MEASURED = """
